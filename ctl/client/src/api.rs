@@ -13,11 +13,14 @@
 //!    stale read.
 //! 4. Error mapping. A gRPC status becomes an error that carries the CLI's exit code.
 //!
+//! A write that depends on an earlier read runs in a loop with a [`ConflictRetry`].
+//!
 //! Streaming calls that may have side effects (exec, image upload, volume backup and restore) are never
 //! retried. They wait for a leader and are then sent once.
 
 mod backup;
 pub mod backup_target;
+mod conflict;
 mod connect;
 mod content;
 pub mod diagnosis;
@@ -49,6 +52,7 @@ pub mod why;
 
 use std::collections::BTreeMap;
 
+pub use conflict::ConflictRetry;
 pub use connect::{CREDENTIAL_VARIABLE, ConnectTarget, LOCAL_SOCKET};
 pub use events::{EventStream, WatchItem, WatchStart, WatchedObject};
 pub use keys::CaStatus;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
+use shoal_client::api::ConflictRetry;
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_compose::read::FileCache;
@@ -41,7 +42,7 @@ pub enum IngressCommand {
 }
 
 /// Arguments of `ingress update`.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[group(required = true, multiple = true)]
 pub struct IngressUpdateArgs {
     /// Port for HTTP; a CA's requests to port 80 must reach it
@@ -110,7 +111,7 @@ impl IngressCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Status(output) => status::run(session, output.format).await,
-            Self::Update(args) => update(session, false, |settings| args.apply(settings)).await,
+            Self::Update(args) => update(session, false, |settings| args.clone().apply(settings)).await,
             Self::Acme(AcmeCommand::Enable(args)) => {
                 let acme = Some(AcmeSettings {
                     directory: args.directory,
@@ -118,7 +119,10 @@ impl IngressCommand {
                     roots_pem: args.ca_file.as_deref().map(read_roots).transpose()?,
                 });
                 update(session, args.accept_terms, |settings| {
-                    Ok(IngressSettings { acme, ..settings })
+                    Ok(IngressSettings {
+                        acme: acme.clone(),
+                        ..settings
+                    })
                 })
                 .await
             }
@@ -139,19 +143,20 @@ impl IngressCommand {
 async fn update(
     session: &Session,
     accept_terms: bool,
-    edit: impl FnOnce(IngressSettings) -> anyhow::Result<IngressSettings>,
+    edit: impl Fn(IngressSettings) -> anyhow::Result<IngressSettings>,
 ) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let stored = cluster.ingress().await?.settings;
-    let settings = edit(stored.clone()).map_err(usage_error)?;
-    warn(
-        &cluster
-            .update_ingress(&stored, &settings, accept_terms)
-            .await?
-            .warnings,
-    );
-    write_stdout(&status::format_settings(&settings));
-    Ok(Exit::Success)
+    let mut retry = ConflictRetry::new("the ingress proxy");
+    loop {
+        let stored = cluster.ingress().await?.settings;
+        let settings = edit(stored.clone()).map_err(usage_error)?;
+        let written = cluster.update_ingress(&stored, &settings, accept_terms).await;
+        if let Some(done) = retry.check(written).await? {
+            warn(&done.warnings);
+            write_stdout(&status::format_settings(&settings));
+            return Ok(Exit::Success);
+        }
+    }
 }
 
 impl IngressUpdateArgs {

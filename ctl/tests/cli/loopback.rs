@@ -11,6 +11,7 @@ use clap::Parser as _;
 use shoal_agent::engine::ContainerState;
 use shoal_agent::engine::fake::{FakeCore, FakeEngine};
 use shoal_agent::{fake_host, session};
+use shoal_client::api::{ClusterClient, ConflictRetry, ConnectTarget, Freshness};
 use shoal_daemon::command::{ExistingMembership, JoinCommand};
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonClient, InitOptions, JoinOptions};
@@ -219,6 +220,17 @@ fn running(core: &FakeCore, image: &str) -> Vec<String> {
         .collect()
 }
 
+/// The client recognises a conflict by the managers' message.
+async fn stale_write_is_a_conflict(socket: PathBuf) {
+    let client = ClusterClient::connect(ConnectTarget::Socket(socket), Freshness::Linearizable);
+    let mut client = client.await.unwrap();
+    let mut detail = client.service("shop_web").await.unwrap();
+    detail.row.service.meta.version += 1_000;
+    let written = client.update_service(&detail, &detail.spec(), None).await;
+    let response = ConflictRetry::new("service shop_web").check(written).await;
+    assert!(response.unwrap().is_none());
+}
+
 #[test]
 fn deploys_scales_updates_rolls_back_and_survives_its_leader() {
     let mut cluster = Cluster::form();
@@ -227,6 +239,10 @@ fn deploys_scales_updates_rolls_back_and_survives_its_leader() {
 
     cluster.ok("service scale shop_web=4");
     assert_eq!(cluster.counts("web:1"), [2, 2]);
+    let socket = cluster.managers[0].socket.clone();
+    cluster
+        .agents
+        .block_on(Box::pin(stale_write_is_a_conflict(socket)));
 
     cluster.deploy("web:2", 0);
     assert_eq!(

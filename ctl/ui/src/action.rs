@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The fingerprint is a digest of the state that the plan depends on, so the dashboard stores no plans. Every
-//! action changes that state, which makes a second confirmation of one plan stale.
+//! action changes that state, which makes a second confirmation of one plan stale. A call that conflicts with another
+//! write is planned again, so it is repeated only while the fingerprint holds.
 
 mod call;
 mod offer;
@@ -20,7 +21,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 pub(super) use self::offer::{ActionButtons, for_node, for_service, for_stack, for_stack_revision};
-use shoal_client::api::{ClusterClient, OperatorRow};
+use shoal_client::api::{ClusterClient, ConflictRetry, OperatorRow};
 use shoal_client::exit::{self, Exit, ExitError};
 
 use self::preview::ActionPlan;
@@ -95,24 +96,36 @@ async fn confirm(
     request: &ActionRequest,
 ) -> anyhow::Result<String> {
     let _turn = CONFIRMING.lock().await;
-    let plan = match in_time(preview::build(cluster, operator, request), "try again").await {
-        Ok(plan) if plan.fingerprint() == request.fingerprint => plan,
-        Err(error) if exit::from_error(&error) != Exit::StalePlan => {
-            return Err(error.context("nothing was done"));
+    let mut retry = ConflictRetry::new(format!("{} {}", request.kind, request.name));
+    loop {
+        let plan = confirmed_plan(cluster, operator, request).await?;
+        let remedy = "the change may still be applied, so check the page before you try again";
+        let written = in_time(plan.call.send(cluster, &plan.name, plan.service.as_ref()), remedy).await;
+        if let Some(warnings) = retry.check(written).await? {
+            let title = plan.call.title(&plan.name);
+            return Ok(DoneDialog { title, warnings }.render()?);
         }
+    }
+}
+
+/// Builds the plan again. Fails unless it is the one that the operator has confirmed.
+async fn confirmed_plan(
+    cluster: &mut ClusterClient,
+    operator: &OperatorRow,
+    request: &ActionRequest,
+) -> anyhow::Result<ActionPlan> {
+    match in_time(preview::build(cluster, operator, request), "try again").await {
+        Ok(plan) if plan.fingerprint() == request.fingerprint => Ok(plan),
+        Err(error) if exit::from_error(&error) != Exit::StalePlan => Err(error.context("nothing was done")),
         _ => {
             let message = format!(
                 "{} {} changed after this plan was made, or the plan has already run. Nothing was done: \
                  choose the action again for a new plan",
                 request.kind, request.name
             );
-            return Err(ExitError::with(Exit::StalePlan, message));
+            Err(ExitError::with(Exit::StalePlan, message))
         }
-    };
-    let remedy = "the change may still be applied, so check the page before you try again";
-    let warnings = in_time(plan.call.send(cluster, &plan.name), remedy).await?;
-    let title = plan.call.title(&plan.name);
-    Ok(DoneDialog { title, warnings }.render()?)
+    }
 }
 
 async fn in_time<T>(calls: impl Future<Output = anyhow::Result<T>>, remedy: &str) -> anyhow::Result<T> {

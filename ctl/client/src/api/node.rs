@@ -8,7 +8,7 @@ use shoal_proto::wire;
 use shoal_text::escape;
 
 use super::types::{ClusterStatus, NodeRow, decode_required, manager_row, node_row};
-use super::{ClusterClient, NodeUpdate};
+use super::{ClusterClient, ConflictRetry, NodeUpdate};
 use crate::clock::request_id;
 
 /// Selects the join token to return.
@@ -130,18 +130,21 @@ impl ClusterClient {
 
     /// Exempts those of `ports` from the hosts' firewalls that these would close. Returns a warning for each.
     pub async fn keep_ports_open(&mut self, ports: String) -> anyhow::Result<Vec<String>> {
-        let status = self.status().await?;
-        let request = wire::UpdateClusterRequest {
-            request_id: request_id(),
-            spec: Some((&status.spec).into()),
-            version: status.version,
-            ingress_subnet: String::new(),
-            keep_open: ports,
-        };
-        Ok(self
-            .call(request, async |c, r| c.update_cluster(r).await)
-            .await?
-            .warnings)
+        let mut retry = ConflictRetry::new("the cluster");
+        loop {
+            let status = self.status().await?;
+            let request = wire::UpdateClusterRequest {
+                request_id: request_id(),
+                spec: Some((&status.spec).into()),
+                version: status.version,
+                ingress_subnet: String::new(),
+                keep_open: ports.clone(),
+            };
+            let written = self.call(request, async |c, r| c.update_cluster(r).await).await;
+            if let Some(done) = retry.check(written).await? {
+                return Ok(done.warnings);
+            }
+        }
     }
 
     /// Makes the nodes remove the containers of tasks that were lost from the cluster state in a recovery.

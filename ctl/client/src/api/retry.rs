@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use super::conflict::WriteConflict;
 use super::{AGE_METADATA, ClusterClient, ConnectMode, Control, Freshness, is_retryable, status_to_error};
 use crate::notice;
 
@@ -87,6 +88,9 @@ impl ClusterClient {
             };
             if status.code() == Code::Unimplemented && status.message().is_empty() {
                 return Err(self.not_serving_error(status).await);
+            }
+            if let Some(conflict) = WriteConflict::from_status(&status, may_be_applied) {
+                return Err(conflict.into());
             }
             if !is_retryable(&status) {
                 return Err(status_to_error(status));

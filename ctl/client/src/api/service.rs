@@ -130,22 +130,23 @@ impl ClusterClient {
         })
     }
 
-    /// Validates a spec with a dry run: of an update if `existing` holds the service's ID and version,
-    /// otherwise of a create.
+    /// Validates a spec with a dry run: of an update if `existing` holds the service's ID, otherwise of a
+    /// create.
     ///
     /// Fails if the cluster would reject the spec.
     pub async fn validate_service(
         &mut self,
         spec: &ServiceSpec,
-        existing: Option<(&str, u64)>,
+        existing: Option<&str>,
     ) -> anyhow::Result<()> {
-        let Some((id, version)) = existing else {
+        let Some(id) = existing else {
             return self.create_pinned_service(spec, None, None, true).await.map(drop);
         };
         let request = wire::UpdateServiceRequest {
             request_id: request_id(),
             r#ref: id.to_owned(),
-            version,
+            // Zero matches any version, so the progress of a rollout cannot fail the dry run.
+            version: 0,
             spec: Some(self.storable(spec).await?),
             credential: None,
             dry_run: true,
@@ -186,20 +187,19 @@ impl ClusterClient {
         self.call(request, async |c, r| c.create_service(r).await).await
     }
 
-    /// Updates a service if it is still at `version`.
+    /// Replaces the spec of a service if it has not changed since `read`.
     ///
     /// Fails if the cluster rejects the spec or the service was modified concurrently.
     pub async fn update_service(
         &mut self,
-        id: &str,
-        version: u64,
+        read: &ServiceDetail,
         spec: &ServiceSpec,
         credential: Option<RegistryCredential>,
     ) -> anyhow::Result<wire::ServiceWritten> {
         let request = wire::UpdateServiceRequest {
             request_id: request_id(),
-            r#ref: id.to_owned(),
-            version,
+            r#ref: read.row.service.id.to_string(),
+            version: read.row.service.meta.version,
             spec: Some(self.storable(spec).await?),
             credential: credential.map(Into::into),
             dry_run: false,

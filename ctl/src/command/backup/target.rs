@@ -3,8 +3,8 @@
 use anyhow::Context as _;
 use clap::{Args, Subcommand, value_parser};
 use serde_json::json;
-use shoal_client::api::ClusterClient;
 use shoal_client::api::backup_target::BackupTargetRow;
+use shoal_client::api::{ClusterClient, ConflictRetry, Done};
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_client::view::ListItem;
@@ -133,19 +133,7 @@ impl TargetCommand {
                 flags,
             } => {
                 write_each(session, &[target], async |cluster, name| {
-                    let rows = cluster.backup_targets().await?;
-                    let suggestion = suggest_names(name, rows.iter().map(|row| &row.name));
-                    let not_found = || {
-                        format!("backup target {name} not found: see `shoal backup target ls`{suggestion}")
-                    };
-                    let mut row = rows
-                        .into_iter()
-                        .find(|row| row.name == name)
-                        .with_context(not_found)?;
-                    flags.apply(bucket.as_deref(), &mut row.spec)?;
-                    cluster
-                        .put_backup_target(name, &row.spec, Some(row.version))
-                        .await
+                    update(cluster, name, bucket.as_deref(), &flags).await
                 })
                 .await
             }
@@ -171,6 +159,32 @@ impl TargetCommand {
                 })
                 .await
             }
+        }
+    }
+}
+
+async fn update(
+    cluster: &mut ClusterClient,
+    name: &str,
+    bucket: Option<&str>,
+    flags: &BackupTargetFlags,
+) -> anyhow::Result<Done> {
+    let mut retry = ConflictRetry::new(format!("backup target {name}"));
+    loop {
+        let rows = cluster.backup_targets().await?;
+        let suggestion = suggest_names(name, rows.iter().map(|row| &row.name));
+        let not_found =
+            || format!("backup target {name} not found: see `shoal backup target ls`{suggestion}");
+        let mut row = rows
+            .into_iter()
+            .find(|row| row.name == name)
+            .with_context(not_found)?;
+        flags.apply(bucket, &mut row.spec)?;
+        let written = cluster
+            .put_backup_target(name, &row.spec, Some(row.version))
+            .await;
+        if let Some(done) = retry.check(written).await? {
+            return Ok(done);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
-use shoal_client::api::{AutolockChange, ChangeWatcher, ClusterClient};
+use shoal_client::api::{AutolockChange, ChangeWatcher, ClusterClient, ConflictRetry};
 use shoal_client::exit::{Exit, ExitError};
 use shoal_client::inspect::NANOS_PER_MS;
 use shoal_client::session::Session;
@@ -21,7 +21,7 @@ use shoal_text::values::{format_duration, parse_duration_ms};
 use crate::flags::parse_key_value;
 
 /// Arguments of `cluster update`. Omitted settings are left unchanged.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(
     after_help = "The defaults are those of a new cluster. An omitted flag leaves its setting unchanged."
 )]
@@ -146,22 +146,18 @@ enum ResolveImages {
 
 pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let status = cluster.status().await?;
-    let mut spec = status.spec.clone();
     let autolock = args.autolock.map(|enabled| match enabled {
         true => AutolockChange::On,
         false => AutolockChange::Off,
     });
     let ingress_subnet = args.ingress_subnet;
     let sets_encryption = args.encryption.is_some();
-    let has_settings = apply(&mut spec, args)?;
     let vacated = match ingress_subnet {
         Some(_) => cluster.network(INGRESS_NAME).await?.network.subnet,
         None => None,
     };
-    if has_settings || ingress_subnet.is_some() {
-        cluster.update_spec(&spec, status.version, ingress_subnet).await?;
-    } else if autolock.is_none() {
+    let (spec, has_settings) = store_settings(&mut cluster, &args).await?;
+    if !has_settings && ingress_subnet.is_none() && autolock.is_none() {
         bail!("nothing to change: specify a setting, such as --task-history-limit 10");
     }
     if has_settings {
@@ -184,6 +180,28 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
         }
     }
     Ok(Exit::Success)
+}
+
+/// Applies the flags to the stored settings. Returns the result, and whether any setting was given.
+async fn store_settings(
+    cluster: &mut ClusterClient,
+    args: &ClusterUpdateArgs,
+) -> anyhow::Result<(ClusterSpec, bool)> {
+    let mut retry = ConflictRetry::new("the cluster");
+    loop {
+        let status = cluster.status().await?;
+        let mut spec = status.spec;
+        let has_settings = apply(&mut spec, args.clone())?;
+        if !has_settings && args.ingress_subnet.is_none() {
+            return Ok((spec, false));
+        }
+        let written = cluster
+            .update_spec(&spec, status.version, args.ingress_subnet)
+            .await;
+        if retry.check(written).await?.is_some() {
+            return Ok((spec, has_settings));
+        }
+    }
 }
 
 /// Waits until the ingress network has moved to `subnet`.

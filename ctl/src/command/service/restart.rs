@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_client::api::{ClusterClient, ConflictRetry, ServiceDetail};
 use shoal_client::exit::Exit;
 use shoal_client::restart;
 use shoal_client::session::Session;
@@ -15,20 +16,30 @@ pub(crate) async fn run(session: &Session, names: &[String], wait: WaitArgs) -> 
     let mut cluster = session.cluster().await?;
     let mut details = BTreeMap::new();
     for name in names {
-        let detail = cluster.service(name).await?;
-        restart::check_has_tasks(&detail.row.stack, &detail.row.service)?;
-        restart::check_not_paused(&detail.row.service)?;
+        let detail = read_restartable(&mut cluster, name).await?;
         details.insert(detail.row.service.id.to_string(), detail);
     }
 
-    for (id, detail) in &details {
-        let (service, spec) = (&detail.row.service, detail.forced_spec());
-        let updated = cluster
-            .update_service(id, service.meta.version, &spec, None)
-            .await?;
+    for (id, detail) in &mut details {
+        let mut retry = ConflictRetry::new(format!("service {}", detail.row.service.name));
+        let updated = loop {
+            let spec = detail.forced_spec();
+            let written = cluster.update_service(detail, &spec, None).await;
+            if let Some(updated) = retry.check(written).await? {
+                break updated;
+            }
+            *detail = read_restartable(&mut cluster, id).await?;
+        };
         warn(&updated.warnings);
-        wait.print_accepted(&format!("{}\n", service.name));
+        wait.print_accepted(&format!("{}\n", detail.row.service.name));
         warn_about_interruption(&mut cluster, &detail.row).await;
     }
     wait::services(&mut cluster, details.into_keys().collect(), Goal::Converged, wait).await
+}
+
+async fn read_restartable(cluster: &mut ClusterClient, name_or_id: &str) -> anyhow::Result<ServiceDetail> {
+    let detail = cluster.service(name_or_id).await?;
+    restart::check_has_tasks(&detail.row.stack, &detail.row.service)?;
+    restart::check_not_paused(&detail.row.service)?;
+    Ok(detail)
 }

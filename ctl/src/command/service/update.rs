@@ -6,7 +6,9 @@
 //! accepts it.
 
 use clap::{Arg, ArgMatches, Args, FromArgMatches};
-use shoal_client::api::{ClusterClient, RegistryCredential, RollbackOptions, ServiceDetail, ServiceRow};
+use shoal_client::api::{
+    ClusterClient, ConflictRetry, RegistryCredential, RollbackOptions, ServiceDetail, ServiceRow,
+};
 use shoal_client::exit::{self, Exit, usage_error};
 use shoal_client::plan::{self, interruption};
 use shoal_client::registry_auth;
@@ -19,7 +21,7 @@ use shoal_terminal::render::output::{Format, print_line};
 use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
 use shoal_text::image;
 
-use crate::command::images::ImageResolver;
+use crate::command::images::{ImageResolver, resolved_image_of, set_resolved_image};
 use crate::command::stack::deploy::print_plan;
 use crate::command::{failover, warn};
 use crate::flags::{self, FlagScope};
@@ -200,12 +202,8 @@ pub(crate) async fn prepare_image(
         None
     };
     if !args.no_resolve_image && spec.template.container.image_digest.is_none() && !image.contains('@') {
-        let id_and_version =
-            existing.map(|detail| (detail.row.service.id.to_string(), detail.row.service.meta.version));
-        let id_and_version = id_and_version
-            .as_ref()
-            .map(|(id, version)| (id.as_str(), *version));
-        cluster.validate_service(spec, id_and_version).await?;
+        let id = existing.map(|detail| detail.row.service.id.to_string());
+        cluster.validate_service(spec, id.as_deref()).await?;
         let credentials = credential
             .clone()
             .map(|credential| (registry_of(&image).to_owned(), credential));
@@ -236,35 +234,35 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
         let message = "nothing to change: specify at least one flag; see `shoal service update --help`";
         return Err(usage_error(message));
     }
-    // Apply the flags to the current spec, and submit it on condition that the service has not changed since.
     let mut cluster = session.cluster().await?;
-    let detail = cluster.service(&args.service).await?;
-    let mut spec = ServiceSpec {
-        name: detail.row.service.name.clone(),
-        settings: detail.row.service.settings.clone(),
-        template: (*detail.revision.template).clone(),
-    };
-    if flags::any_of(&args.flags.0, &["network-add", "network-rm"]) {
-        replace_network_ids_with_names(&mut cluster, &mut spec.template).await?;
+    let mut detail = cluster.service(&args.service).await?;
+    let mut spec = updated_spec(&mut cluster, &detail, &args.flags.0).await?;
+    let (mut credential, mut pinned) = (None, None);
+    if flags::any_of(&args.flags.0, &["image"]) || args.image.with_registry_auth {
+        credential = prepare_image(&mut cluster, &mut spec, &args.image, Some(&detail)).await?;
+        pinned = Some(spec.template.clone());
     }
-    flags::apply(&mut spec, &args.flags.0, FlagScope::Update).map_err(usage_error)?;
-    let image_given = flags::any_of(&args.flags.0, &["image"]);
-    if image_given {
-        image::validate(&spec.template.container.image).map_err(usage_error)?;
-    }
-    let id = detail.row.service.id.to_string();
-    let credential = if image_given || args.image.with_registry_auth {
-        prepare_image(&mut cluster, &mut spec, &args.image, Some(&detail)).await?
-    } else {
-        None
-    };
     failover::print_notes(&mut cluster, [(Some(&detail.spec()), &spec)]).await;
     if args.dry_run {
         return dry_run(&mut cluster, &detail, spec, args.wait.format).await;
     }
-    let response = cluster
-        .update_service(&id, detail.row.service.meta.version, &spec, credential)
-        .await?;
+    let id = detail.row.service.id.to_string();
+    let mut retry = ConflictRetry::new(format!("service {}", spec.name));
+    let response = loop {
+        let written = cluster.update_service(&detail, &spec, credential.clone()).await;
+        if let Some(response) = retry.check(written).await? {
+            break response;
+        }
+        detail = cluster.service(&id).await?;
+        spec = updated_spec(&mut cluster, &detail, &args.flags.0).await?;
+        // The lookup in the registry is still valid.
+        if let Some(pinned) = &pinned
+            && pinned.container.image == spec.template.container.image
+            && spec.template.container.image_digest.is_none()
+        {
+            set_resolved_image(&mut spec, resolved_image_of(pinned));
+        }
+    };
     warn(&response.warnings);
     args.wait.print_accepted(&format!("{}\n", args.service));
     // The templates cannot be compared here, because the manager replaces the names in them with IDs.
@@ -282,6 +280,23 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
     wait::services(&mut cluster, vec![id], goal, args.wait).await
 }
 
+/// Applies the flags of `service update` to the service's current spec. Prints nothing, so that it can be repeated.
+async fn updated_spec(
+    cluster: &mut ClusterClient,
+    detail: &ServiceDetail,
+    matches: &ArgMatches,
+) -> anyhow::Result<ServiceSpec> {
+    let mut spec = detail.spec();
+    if flags::any_of(matches, &["network-add", "network-rm"]) {
+        replace_network_ids_with_names(cluster, &mut spec.template).await?;
+    }
+    flags::apply(&mut spec, matches, FlagScope::Update).map_err(usage_error)?;
+    if flags::any_of(matches, &["image"]) {
+        image::validate(&spec.template.container.image).map_err(usage_error)?;
+    }
+    Ok(spec)
+}
+
 /// Returns whether the service's latest rollout is a rollback.
 fn has_rollback(service: &Service) -> bool {
     let rollout = service.rollout.as_ref();
@@ -295,10 +310,8 @@ async fn dry_run(
     spec: ServiceSpec,
     format: Format,
 ) -> anyhow::Result<Exit> {
-    // Version zero matches any.
-    cluster
-        .validate_service(&spec, Some((&detail.row.service.id.text(), 0)))
-        .await?;
+    let id = detail.row.service.id.to_string();
+    cluster.validate_service(&spec, Some(id.as_str())).await?;
     if detail.row.running > 0 && !plan::starts_release(&detail.revision.template, &spec) {
         warn(interruption::for_change(detail, &spec, RolloutDirection::Update).as_slice());
     }

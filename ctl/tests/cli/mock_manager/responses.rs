@@ -2,9 +2,10 @@
 
 use prost::Message as _;
 use serde_json::json;
+use shoal_proto::digest::Digest;
 use shoal_proto::id::{RevisionId, ServiceId, StackId, TaskId};
 use shoal_proto::object::Meta;
-use shoal_proto::object::service::{Service, ServiceSettings, SlotKey};
+use shoal_proto::object::service::{Revision, Service, ServiceSettings, SlotKey, TaskTemplate};
 use shoal_proto::object::stack::{Stack, StackRevision};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
@@ -113,6 +114,32 @@ pub(super) fn services() -> Vec<u8> {
         index: 1,
     };
     services.encode_to_vec()
+}
+
+/// Returns the stack's only service after `edit`, with a revision that runs `api:2`.
+pub(super) fn service_detail(edit: impl FnOnce(&mut Service)) -> Vec<u8> {
+    let mut listing = wire::ListServicesResponse::decode(&*services()).expect("the listing is valid");
+    let mut row = listing.services.remove(0);
+    let stored = row.service.take().expect("the row has a service");
+    let mut service = Service::try_from(stored).expect("the service is valid");
+    edit(&mut service);
+    row.service = Some((&service).into());
+    let mut template = TaskTemplate::default();
+    template.container.image = "api:2".to_owned();
+    let revision = Revision {
+        id: service.revision,
+        meta: Meta::default(),
+        service: service.id,
+        number: 2,
+        digest: Digest::of(template.container.image.as_bytes()),
+        template: template.into(),
+    };
+    let detail = wire::ServiceDetail {
+        row: Some(row),
+        revision: Some(wire::Revision::from(&revision)),
+        ..wire::ServiceDetail::default()
+    };
+    detail.encode_to_vec()
 }
 
 /// Returns a listing of the service's only task, in the given state.

@@ -1,7 +1,9 @@
 //! The write behind each action: its RPC, the rights that it needs, and the command that makes the same call.
 
 use anyhow::Context as _;
-use shoal_client::api::{ClusterClient, NodeUpdate, OperatorRow, ReleaseTarget, RollbackOptions};
+use shoal_client::api::{
+    ClusterClient, NodeUpdate, OperatorRow, ReleaseTarget, RollbackOptions, ServiceDetail,
+};
 use shoal_client::exit::{Exit, ExitError};
 use shoal_proto::object::job::JobAction;
 use shoal_proto::object::operator::{OperatorRole, Rights};
@@ -120,8 +122,13 @@ impl ActionCall {
         format!("{} {arguments}", shell_words::join(program))
     }
 
-    /// Makes the call, and returns the manager's warnings.
-    pub(super) async fn send(self, cluster: &mut ClusterClient, name: &str) -> anyhow::Result<Vec<String>> {
+    /// Makes the call, and returns the manager's warnings. A restart is rejected if the service differs from `planned`.
+    pub(super) async fn send(
+        self,
+        cluster: &mut ClusterClient,
+        name: &str,
+        planned: Option<&ServiceDetail>,
+    ) -> anyhow::Result<Vec<String>> {
         let availability = |availability: &str| NodeUpdate {
             availability: availability.to_owned(),
             ..NodeUpdate::default()
@@ -140,10 +147,9 @@ impl ActionCall {
             Self::AbortStack => release(stack, ReleaseAction::Abort).await?,
             Self::Scale(count) => cluster.scale(&[(name.to_owned(), count)]).await?.warnings,
             Self::Restart | Self::RerunJob => {
-                let detail = cluster.service(name).await?;
-                let (id, version) = (detail.row.service.id.to_string(), detail.row.service.meta.version);
+                let detail = planned.context("the plan has no service")?;
                 let spec = detail.forced_spec();
-                cluster.update_service(&id, version, &spec, None).await?.warnings
+                cluster.update_service(detail, &spec, None).await?.warnings
             }
             Self::RollBack(to) => cluster.rollback_service(name, rollback_to(to)).await?.warnings,
             Self::AbortRollout => {

@@ -40,6 +40,8 @@ pub(super) struct ActionPlan {
     pub(super) tasks: Vec<TaskOutcome>,
     /// The revision of a stack's rollback that leaves jobs as they are. The dialog then offers a plan that runs them.
     pub(super) skips_jobs_of: Option<u64>,
+    /// The service as the plan has read it.
+    pub(super) service: Option<ServiceDetail>,
     /// The state that must not change before the call.
     basis: Vec<String>,
 }
@@ -76,9 +78,8 @@ async fn plan_service(
     match plan.call {
         ActionCall::Scale(current) => plan.scale(&detail, current, request.replicas.unwrap_or(current))?,
         ActionCall::Restart | ActionCall::RerunJob => {
-            // Version zero matches any, so the progress of a rollout cannot fail the dry run.
             cluster
-                .validate_service(&detail.forced_spec(), Some((&service.name, 0)))
+                .validate_service(&detail.forced_spec(), Some(service.name.as_str()))
                 .await?;
             plan.restart(&detail);
         }
@@ -97,6 +98,7 @@ async fn plan_service(
             plan.control_releases(cluster, &rows).await?;
         }
     }
+    plan.service = Some(detail);
     Ok(plan)
 }
 
@@ -194,6 +196,7 @@ impl ActionPlan {
             changes: Vec::new(),
             tasks: Vec::new(),
             skips_jobs_of: None,
+            service: None,
             basis: Vec::new(),
         })
     }

@@ -256,6 +256,26 @@ async fn the_progress_of_a_release_does_not_prevent_its_abort() {
 }
 
 #[tokio::test]
+async fn a_conflicting_restart_is_repeated_only_while_its_plan_holds() {
+    let mock = MockCluster::start(IDLE).await;
+    let dialog = mock.show("restart&service=shop_api").await.unwrap();
+    let last_update = || {
+        let sent = mock.take_request("UpdateService").unwrap();
+        wire::UpdateServiceRequest::decode(sent.as_slice()).unwrap()
+    };
+    mock.state.lock().unwrap().conflicts = vec![None, Some(IDLE)];
+    mock.confirm(&dialog).await.unwrap();
+    let (sent, version) = (last_update(), mock.state.lock().unwrap().service.meta.version);
+    assert_eq!((sent.dry_run, sent.version), (false, version));
+
+    let update: Change = |state| state.service.revision = revision_id(3);
+    mock.state.lock().unwrap().conflicts = vec![None, Some(update)];
+    let error = mock.confirm(&dialog).await.unwrap_err();
+    assert_eq!(exit::from_error(&error), Exit::StalePlan, "{error}");
+    assert!(last_update().dry_run);
+}
+
+#[tokio::test]
 async fn two_confirmations_act_once() {
     let mock = MockCluster::start(MockState::schedule).await;
     let dialog = mock.show("run&service=shop_api").await.unwrap();

@@ -42,6 +42,8 @@ pub(super) struct MockState {
     pub(super) failure: Option<Status>,
     /// The responses to the next rollbacks of the stack, as the change of its service.
     pub(super) rollbacks: Vec<Result<&'static str, Status>>,
+    /// For each of the next updates of the service, dry runs included: the change that makes it conflict, if any.
+    pub(super) conflicts: Vec<Option<super::Change>>,
 }
 
 impl MockState {
@@ -61,6 +63,7 @@ impl MockState {
             drain_result: "moves",
             failure: None,
             rollbacks: Vec::new(),
+            conflicts: Vec::new(),
         };
         state.service.previous_revision = Some(revision_id(1));
         change(&mut state);
@@ -122,6 +125,16 @@ impl MockState {
 
     fn respond(&mut self, method: &str) -> Result<Vec<u8>, Status> {
         self.failure.clone().map_or(Ok(()), Err)?;
+        if method == "UpdateService"
+            && !self.conflicts.is_empty()
+            && let Some(change) = self.conflicts.remove(0)
+        {
+            change(self);
+            self.service.meta.version += 1;
+            return Err(Status::aborted(
+                "service shop_api is at version 1, not 0: read it again",
+            ));
+        }
         let row = wire::ServiceRow {
             service: Some((&self.service).into()),
             desired_tasks: 1,
