@@ -23,7 +23,8 @@ async fn run_in(files: &[ProjectFile], args: &str) -> (TempDir, Output) {
     for (name, content) in files {
         std::fs::write(folder.path().join(name), content).expect("a file is written");
     }
-    let is_deployed = !args.starts_with("deploy");
+    // The mock ignores filters, and the stack `staging` has no services.
+    let is_deployed = !args.starts_with("deploy") && !args.contains("-p staging");
     let (folder, child) = start_in(folder, args, move |method| match method {
         "DeployStack" => Ok(deployed_network()),
         "GetStack" => Ok(stack(&[revision(2, 2)])),
