@@ -61,7 +61,7 @@ use shoal_text::escape;
 /// The objects that a command operates on.
 #[derive(Debug, Args)]
 pub struct NamesArgs {
-    /// Names, IDs or unique prefixes
+    /// Names, IDs or unique ID prefixes
     #[arg(required = true)]
     names: Vec<String>,
 }
@@ -71,7 +71,7 @@ pub struct NamesArgs {
 pub struct InspectArgs {
     #[command(flatten)]
     format: InspectFormatArgs,
-    /// Names, IDs or unique prefixes
+    /// Names, IDs or unique ID prefixes
     #[arg(required = true)]
     names: Vec<String>,
 }

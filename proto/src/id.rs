@@ -16,6 +16,10 @@ use crate::time::Timestamp;
 
 /// Length of every id in characters.
 pub const ID_LEN: usize = 25;
+/// Offset of the short id, which tables show. It skips the creation time, which objects may share.
+pub const SHORT_ID_OFFSET: usize = 13;
+/// Minimum length of a match in an id's random characters, which a name such as `db` matches by chance.
+const RANDOM_MATCH_MIN: usize = 4;
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
 /// Number of digits converted as one `u64`. Dividing a `u128` is slow, so an id is split into one digit and
@@ -71,6 +75,13 @@ impl fmt::Debug for IdText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&**self, f)
     }
+}
+
+/// Returns whether `partial` is a prefix of `id` or of its short id, or a suffix.
+pub fn is_partial_id(id: &str, partial: &str) -> bool {
+    let short = id.get(SHORT_ID_OFFSET..).unwrap_or_default();
+    let is_random_part = short.starts_with(partial) || id.ends_with(partial);
+    id.starts_with(partial) || (partial.len() >= RANDOM_MATCH_MIN && is_random_part)
 }
 
 /// Encodes an id with the time in the high digits and the random value in the low digits.

@@ -1,7 +1,7 @@
 //! Lets a command name a stack's services without the stack's prefix. The stack is `-p`, or else the project in this
-//! directory. A short name is refused if `shoal deploy` could select another stack with the same files.
+//! directory. A short name is refused if `shoal deploy` could select another stack with the same files. The rule for
+//! a name is in `command/service/name.rs`.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
@@ -13,6 +13,7 @@ use shoal_client::session::Session;
 use super::TopLevelCommand;
 use crate::command::job::JobCommand;
 use crate::command::service::ServiceCommand;
+use crate::command::service::name::{StackServices, position, split};
 use crate::command::stack::files::current_project;
 
 /// The id of the option that names the stack.
@@ -97,7 +98,7 @@ pub(super) async fn expand(
     let has_own_codes = matches!(command, TopLevelCommand::Exec(_) | TopLevelCommand::Run(_));
     let references = references(command);
     let result = match &choice.stack {
-        Some(stack) => expand_in_stack(stack, references),
+        Some(stack) => expand_in_stack(session, stack, references).await,
         None if references.is_empty() => Ok(()),
         None => expand_in_project(session, choice, references, accepts_nodes).await,
     };
@@ -110,19 +111,26 @@ pub(super) async fn expand(
     })
 }
 
-/// Every name gets the prefix, so that it cannot select a service outside the stack.
-fn expand_in_stack(stack: &str, references: Vec<&mut String>) -> anyhow::Result<()> {
+/// An unknown name gets the prefix too, so that it cannot select a service outside the stack.
+async fn expand_in_stack(session: &Session, stack: &str, references: Vec<&mut String>) -> anyhow::Result<()> {
     if references.is_empty() {
         return Err(usage_error(format!(
             "--project-name needs a service: name one of stack {stack}"
         )));
     }
     let prefix = format!("{stack}_");
-    for reference in references
-        .into_iter()
-        .filter(|reference| !reference.starts_with(&prefix))
-    {
-        reference.insert_str(0, &prefix);
+    let services = match session.cluster().await {
+        Ok(mut cluster) => StackServices::read(&mut cluster, stack).await,
+        Err(error) => Err(error),
+    };
+    // The command reports an outage or an unknown name itself, in its own format.
+    let services = services.unwrap_or_else(|_| StackServices::new(stack, &[]));
+    for reference in references {
+        match services.expand(reference) {
+            Ok(expanded) => *reference = expanded,
+            Err(_) if reference.starts_with(&prefix) => {}
+            Err(_) => reference.insert_str(0, &prefix),
+        }
     }
     Ok(())
 }
@@ -138,13 +146,14 @@ async fn expand_in_project(
         return Ok(());
     };
     let prefix = format!("{stack}_");
-    if references.iter().all(|reference| reference.starts_with(&prefix)) {
-        return Ok(());
-    }
-    let names = read_names(session, accepts_nodes).await?;
+    let names = match read_names(session, accepts_nodes).await {
+        // These may be full names, so the command can report the outage itself, in its own format.
+        Err(_) if references.iter().all(|reference| reference.starts_with(&prefix)) => return Ok(()),
+        names => names?,
+    };
     for reference in references
         .into_iter()
-        .filter(|reference| is_short(reference, &prefix, &names))
+        .filter(|reference| is_short(reference, &stack, &names, accepts_nodes))
     {
         if let Some(doubt) = doubts.first().cloned().or_else(|| choice.doubt(&stack)) {
             return Err(usage_error(format!(
@@ -156,32 +165,23 @@ async fn expand_in_project(
     Ok(())
 }
 
-/// Returns the names in lower case, as the managers compare them.
-async fn read_names(session: &Session, with_nodes: bool) -> anyhow::Result<BTreeSet<String>> {
+async fn read_names(session: &Session, with_nodes: bool) -> anyhow::Result<Vec<String>> {
     let mut cluster = session.cluster().await?;
     let mut objects = cluster.names(&NameQuery::Services).await?;
     if with_nodes {
         objects.extend(cluster.names(&NameQuery::Nodes).await?);
     }
-    Ok(objects
-        .into_iter()
-        .map(|object| object.name.to_lowercase())
-        .collect())
+    Ok(objects.into_iter().map(|object| object.name).collect())
 }
 
-/// A slot or a count may follow the name, as in `web.2` and `web=3`. Any other text after a dot makes a hostname.
-fn is_short(reference: &str, prefix: &str, names: &BTreeSet<String>) -> bool {
-    let name = reference.split('=').next().unwrap_or_default().to_lowercase();
-    let service = name
-        .split_once('.')
-        .filter(|(_, slot)| !slot.contains('.'))
-        .map_or(&*name, |(service, _)| service);
-    let exists = |prefix: &str| {
-        [&*name, service]
-            .iter()
-            .any(|name| names.contains(&format!("{prefix}{name}")))
-    };
-    !exists("") && exists(&prefix.to_lowercase())
+/// Returns whether a reference names a service of `stack` without the prefix. Where a command accepts nodes, a node's name or a
+/// text with several dots is a hostname.
+fn is_short(reference: &str, stack: &str, names: &[String], accepts_nodes: bool) -> bool {
+    let (service, rest) = split(reference);
+    let is_hostname =
+        rest.matches('.').count() > 1 || names.iter().any(|name| name.eq_ignore_ascii_case(reference));
+    let found = position(stack, service, names).filter(|_| !(accepts_nodes && is_hostname));
+    found.is_some_and(|index| !names[index].eq_ignore_ascii_case(service))
 }
 
 fn references(command: &mut TopLevelCommand) -> Vec<&mut String> {
@@ -218,13 +218,18 @@ fn references(command: &mut TopLevelCommand) -> Vec<&mut String> {
 mod tests {
     #[test]
     fn full_name_wins_and_an_unknown_one_stays() {
-        let names = ["shop_web", "shop_db", "db"].map(str::to_owned).into();
-        let is_short = |reference| super::is_short(reference, "shop_", &names);
-        assert!(["web", "web.2", "web.h1", "WEB=3"].into_iter().all(is_short));
+        let names = ["shop_web", "shop_db", "db", "shop_shop_cache", "web.lan"].map(str::to_owned);
+        let is_short = |reference| super::is_short(reference, "shop", &names, true);
         assert!(
-            !["db", "db.1", "shop_web", "api", "web.example.com"]
+            ["web", "web.2", "web.h1", "WEB=3", "shop_cache"]
+                .into_iter()
+                .all(is_short)
+        );
+        assert!(
+            !["db", "db.1", "shop_web", "api", "web.example.com", "web.lan"]
                 .into_iter()
                 .any(is_short)
         );
+        assert!(super::is_short("web.h1.example.com", "shop", &names, false));
     }
 }

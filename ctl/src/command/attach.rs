@@ -24,7 +24,7 @@ use super::warn;
 pub struct ServiceWaitArgs {
     #[command(flatten)]
     wait: WaitArgs,
-    /// Service names, IDs or unique prefixes
+    /// Service names, IDs or unique ID prefixes
     #[arg(required = true)]
     pub(crate) services: Vec<String>,
 }

@@ -41,7 +41,7 @@ pub enum NodeCommand {
         after_help = "Examples:\n  shoal node inspect h2\n  shoal node inspect -f '{{.Status.State}}' h2"
     )]
     Inspect {
-        /// Node names, IDs or unique prefixes; `self` is the node of the connected manager
+        /// Node names, IDs or unique ID prefixes; `self` is the node of the connected manager
         #[arg(required = true)]
         nodes: Vec<String>,
         #[command(flatten)]
@@ -102,7 +102,7 @@ pub struct NodeUpdateArgs {
     waits: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Node name, ID or unique prefix
+    /// Node name, ID or unique ID prefix
     node: String,
 }
 

@@ -2,6 +2,7 @@
 
 pub mod list;
 pub mod logs;
+pub(crate) mod name;
 pub(super) mod restart;
 mod scale;
 pub mod update;
@@ -36,7 +37,7 @@ pub enum ServiceCommand {
         after_help = "Examples:\n  shoal service inspect web\n  shoal service inspect -f '{{.Spec.TaskTemplate.ContainerSpec.Image}}' web"
     )]
     Inspect {
-        /// Service names, IDs or unique prefixes
+        /// Service names, IDs or unique ID prefixes
         #[arg(required = true)]
         services: Vec<String>,
         #[command(flatten)]
@@ -67,7 +68,7 @@ pub enum ServiceCommand {
         #[command(flatten)]
         /// Promotion and wait flags.
         args: release::PromoteArgs,
-        /// Service name, ID or unique prefix
+        /// Service name, ID or unique ID prefix
         service: String,
     },
     /// Abort a service's canary or blue-green release, and return all traffic to the old tasks
@@ -78,7 +79,7 @@ pub enum ServiceCommand {
         #[command(flatten)]
         /// Wait flags.
         wait: WaitArgs,
-        /// Service name, ID or unique prefix
+        /// Service name, ID or unique ID prefix
         service: String,
     },
     /// Wait for the latest change to one or more services, and exit with its exit code
@@ -102,7 +103,7 @@ pub enum ServiceCommand {
 /// Arguments of `service rm` and `service restart`.
 #[derive(Debug, Args)]
 pub struct ServicesArgs {
-    /// Service names, IDs or unique prefixes
+    /// Service names, IDs or unique ID prefixes
     #[arg(required = true)]
     pub(crate) services: Vec<String>,
     #[command(flatten)]

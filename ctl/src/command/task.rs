@@ -59,7 +59,7 @@ pub struct PsFlags {
 pub struct ServicePsArgs {
     #[command(flatten)]
     flags: PsFlags,
-    /// Service names, IDs or unique prefixes
+    /// Service names, IDs or unique ID prefixes
     #[arg(required = true)]
     pub(crate) services: Vec<String>,
 }
@@ -69,7 +69,7 @@ pub struct ServicePsArgs {
 pub struct NodePsArgs {
     #[command(flatten)]
     flags: PsFlags,
-    /// Node names, IDs or unique prefixes (default: the node of the connected manager)
+    /// Node names, IDs or unique ID prefixes (default: the node of the connected manager)
     nodes: Vec<String>,
 }
 

@@ -13,6 +13,7 @@ mod ingress;
 mod lists;
 mod local_data;
 mod messages;
+mod names;
 mod outcome;
 mod project;
 mod responses;

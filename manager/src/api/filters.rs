@@ -4,10 +4,9 @@
 use std::collections::BTreeMap;
 
 use shoal_core::state::fold_name;
+use shoal_proto::id::is_partial_id;
 use shoal_proto::suggest::did_you_mean;
 use tonic::Status;
-
-use super::refs::is_partial_id;
 
 /// Maximum number of filters in a request.
 const FILTERS_MAX: usize = 100;

@@ -1,8 +1,8 @@
 //! Resolves a user's reference to an object. Tries the name, then the full id, then a unique prefix or suffix
 //! of the id.
 //!
-//! Suffixes match because tables show the end of an id. An id starts with its creation time, so objects that
-//! were created together share a prefix.
+//! Tables show the end of an id, so the start of that end matches too. An id starts with its creation time, so objects
+//! that were created together share a prefix.
 //!
 //! The error for an unknown name suggests similar ones. That reveals nothing: every role may list every kind of object
 //! except operators, which only an admin's calls look up.
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use shoal_core::ops::content::ContentId;
 use shoal_core::orchestrator::writer;
 use shoal_core::state::{State, fold_name};
-use shoal_proto::id::StackId;
+use shoal_proto::id::{StackId, is_partial_id};
 use shoal_proto::object::content::Content;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
@@ -28,9 +28,6 @@ use crate::names::task_name;
 
 /// Maximum number of matches listed in an ambiguity error.
 const LISTED_MAX: usize = 10;
-
-/// Minimum length of an id's suffix. An id ends with random characters, which a name such as `db` matches by chance.
-const SUFFIX_CHARS_MIN: usize = 4;
 
 /// An object that a reference may resolve to.
 struct Candidate<'a, T, I> {
@@ -80,11 +77,6 @@ fn find<T, I: AsRef<str>>(
             "{kind} {reference:?} not found: list them with `shoal {list_command}`{suggestion}"
         ))
     })
-}
-
-/// Returns whether `partial` is a prefix or suffix of `id`.
-pub(crate) fn is_partial_id(id: &str, partial: &str) -> bool {
-    id.starts_with(partial) || (partial.len() >= SUFFIX_CHARS_MIN && id.ends_with(partial))
 }
 
 /// Returns the single match, `None` if there is no match, or an error that lists the ambiguous matches.
@@ -338,6 +330,13 @@ mod tests {
     fn matches_an_id_suffix_unless_it_could_be_a_short_name() {
         let all = [("01xweb", Some("mail"))];
         assert_eq!(resolve("xweb", &all).unwrap(), "01xweb");
+        assert!(resolve("web", &all).unwrap_err().contains("not found"));
+    }
+
+    #[test]
+    fn matches_the_start_of_the_id_that_a_table_shows() {
+        let all = [("0my0000000000webx11112222", Some("mail"))];
+        assert_eq!(resolve("webx1", &all).unwrap(), all[0].0);
         assert!(resolve("web", &all).unwrap_err().contains("not found"));
     }
 

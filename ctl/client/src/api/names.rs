@@ -1,13 +1,11 @@
 //! Object names and short descriptions for shell completion. They are read directly from the protobuf
 //! responses, so that an object with a field this client cannot parse is still listed.
 
+use shoal_proto::id::SHORT_ID_OFFSET;
 use shoal_proto::wire::{self, slot_key::Key};
 
 use super::ClusterClient;
 use super::volume::volume_row;
-
-/// Offset of the short ID, as shown in tables, within a full ID.
-const SHORT_ID_OFFSET: usize = 13;
 
 /// Selects the objects to list names for.
 #[derive(Debug, Clone, PartialEq, Eq)]

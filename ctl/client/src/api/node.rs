@@ -209,7 +209,7 @@ impl ClusterClient {
         }
     }
 
-    /// Looks up a node by name, ID or unique prefix.
+    /// Looks up a node by name, ID or unique ID prefix.
     ///
     /// Fails if `name_or_id` matches no node or is ambiguous.
     pub async fn node(&mut self, name_or_id: &str) -> anyhow::Result<shoal_proto::object::node::Node> {

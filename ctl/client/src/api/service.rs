@@ -96,7 +96,7 @@ impl ClusterClient {
         response.services.into_iter().map(service_row).collect()
     }
 
-    /// Looks up a service by name, ID or unique prefix.
+    /// Looks up a service by name, ID or unique ID prefix.
     ///
     /// Fails if `name_or_id` matches no service or is ambiguous.
     pub async fn service(&mut self, name_or_id: &str) -> anyhow::Result<ServiceDetail> {

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use shoal_proto::calendar::SystemCalendar;
+use shoal_proto::id::SHORT_ID_OFFSET;
 use shoal_proto::object::job::JobRuns;
 use shoal_proto::object::service::{SchedulingMode, Service};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
@@ -12,9 +13,6 @@ use shoal_text::time::format_age;
 use super::{ListItem, health_label, ports};
 use crate::api::ServiceRow;
 use crate::{clock, inspect};
-
-/// Offset of the short ID within a full ID.
-const SHORT_ID_OFFSET: usize = 13;
 
 pub fn list_item(row: &ServiceRow) -> ListItem {
     let service = &row.service;

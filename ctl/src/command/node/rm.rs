@@ -35,7 +35,7 @@ const NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// Arguments of `node rm`.
 #[derive(Debug, Args)]
 pub struct NodeRmArgs {
-    /// Node names, IDs or unique prefixes
+    /// Node names, IDs or unique ID prefixes
     #[arg(required = true)]
     nodes: Vec<String>,
     /// Remove the node immediately, even if it holds volumes. The node cannot return

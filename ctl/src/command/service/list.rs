@@ -21,7 +21,7 @@ use shoal_text::words::natural_cmp;
 pub struct ServiceHistoryArgs {
     #[command(flatten)]
     view: ViewArgs,
-    /// Service name, ID or unique prefix
+    /// Service name, ID or unique ID prefix
     pub(crate) service: String,
 }
 

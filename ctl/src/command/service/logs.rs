@@ -17,11 +17,11 @@ use shoal_client::clock;
 use shoal_client::exit::{self, Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_proto::object::service::SlotKey;
-use shoal_proto::suggest::suggest_names;
 use shoal_terminal::render::output::{PipeState, write_raw};
 use shoal_text::escape;
 use shoal_text::time::TimeArg;
 
+use super::name::StackServices;
 use crate::command::log_filter::LogFilter;
 use crate::command::warn;
 
@@ -90,45 +90,21 @@ pub(crate) async fn stack(session: &Session, args: StackLogsArgs) -> anyhow::Res
     print_logs(cluster, selected, args.flags).await
 }
 
-/// Fetches the services of a stack, and applies [`select_services`].
+/// Resolves `requested` to the full names of a stack's services or tasks. An empty list selects all services.
 pub(crate) async fn stack_services(
     cluster: &mut ClusterClient,
     stack: &str,
     requested: &[String],
 ) -> anyhow::Result<Vec<String>> {
     let stack = cluster.stack(stack).await?.name;
-    let rows = cluster.services(vec![format!("stack={stack}")]).await?;
-    select_services(
-        &stack,
-        rows.into_iter().map(|row| row.service.name).collect(),
-        requested,
-    )
-}
-
-/// Resolves `requested` to the full names of services or tasks. The stack prefix is optional, and an empty list
-/// selects all of `names`.
-fn select_services(stack: &str, names: Vec<String>, requested: &[String]) -> anyhow::Result<Vec<String>> {
+    let services = StackServices::read(cluster, &stack).await?;
     if requested.is_empty() {
-        return Ok(names);
+        return Ok(services.names);
     }
-    let find = |service: &str| {
-        let full = format!("{stack}_{service}");
-        names.iter().find(|name| *name == service || **name == full)
-    };
-    let resolve = |requested: &String| {
-        let (service, slot) = requested.split_at(requested.find('.').unwrap_or(requested.len()));
-        let matched = find(requested)
-            .cloned()
-            .or_else(|| Some(format!("{}{slot}", find(service)?)));
-        matched.ok_or_else(|| {
-            anyhow::anyhow!(
-                "stack {stack} has no service {requested:?}: it has {}{}",
-                names.join(", "),
-                suggest_names(service, &names)
-            )
-        })
-    };
-    requested.iter().map(resolve).collect()
+    requested
+        .iter()
+        .map(|reference| services.expand(reference))
+        .collect()
 }
 
 pub(crate) async fn print_logs(
@@ -384,7 +360,7 @@ mod tests {
     use clap::Parser;
     use shoal_client::api::LogLine;
 
-    use super::{LogFlags, LogPrinter, select_services};
+    use super::{LogFlags, LogPrinter};
 
     #[derive(Parser)]
     struct TestCli {
@@ -449,21 +425,5 @@ mod tests {
         let colours: Vec<_> = output.lines().map(colour).collect();
         assert!(output.starts_with("\u{1b}["), "{output:?}");
         assert!(colours[0] == colours[2] && colours[0] != colours[1], "{output:?}");
-    }
-
-    #[test]
-    fn selects_services_by_short_or_full_name() {
-        let all = || ["shop_api", "shop_db", "shop_web"].map(str::to_owned).to_vec();
-        assert_eq!(select_services("shop", all(), &[]).unwrap(), all());
-        let requested = ["web", "shop_api"].map(str::to_owned);
-        assert_eq!(
-            select_services("shop", all(), &requested).unwrap(),
-            ["shop_web", "shop_api"]
-        );
-        let error = select_services("shop", all(), &["cache".to_owned()]).unwrap_err();
-        assert!(
-            error.to_string().ends_with("it has shop_api, shop_db, shop_web"),
-            "{error}"
-        );
     }
 }

@@ -60,7 +60,7 @@ pub struct ServiceUpdateArgs {
     rollback: bool,
     #[command(flatten)]
     action: RolloutActionArgs,
-    /// Service name, ID or unique prefix
+    /// Service name, ID or unique ID prefix
     pub(crate) service: String,
 }
 
@@ -121,7 +121,7 @@ pub struct ServiceRollbackArgs {
     settings: bool,
     #[command(flatten)]
     pub(super) wait: WaitArgs,
-    /// Service name, ID or unique prefix
+    /// Service name, ID or unique ID prefix
     pub(crate) service: String,
 }
 
@@ -264,7 +264,7 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
         }
     };
     warn(&response.warnings);
-    args.wait.print_accepted(&format!("{}\n", args.service));
+    args.wait.print_accepted(&format!("{}\n", spec.name));
     // The templates cannot be compared here, because the manager replaces the names in them with IDs.
     let has_new_revision = response.revision != detail.revision.number;
     if has_new_revision {

@@ -8,12 +8,14 @@ use shoal_client::exit::Exit;
 use shoal_client::restart::{IdleService, check_has_tasks, check_not_paused};
 use shoal_client::session::Session;
 use shoal_proto::object::service::Service;
+use shoal_terminal::render::output::Format;
 use shoal_terminal::wait::{self, Goal, WaitArgs};
 
 use super::deploy::print_result;
 use super::history::goals;
 use super::replicas;
 
+use crate::command::service::name::StackServices;
 use crate::command::warn;
 
 /// The services that `stack restart`, `stack stop` or `stack start` changes, and how the command waits.
@@ -28,16 +30,21 @@ pub struct StackSelection {
 }
 
 impl StackSelection {
-    /// Returns the selected services among the stack's `rows`.
+    /// Returns the selection with the full name of each service.
+    fn resolve(&self, known: &StackServices) -> anyhow::Result<Self> {
+        let services = self.services.iter().map(|reference| known.resolve(reference));
+        Ok(Self {
+            wait: self.wait,
+            stack: self.stack.clone(),
+            services: services.collect::<anyhow::Result<_>>()?,
+        })
+    }
+
+    /// Returns the services of a resolved selection among the stack's `rows`.
     fn select<'r>(&self, rows: &'r [ServiceRow]) -> Vec<&'r Service> {
-        let is_named = |row: &ServiceRow| {
-            let spellings = |name: &String| [name.clone(), format!("{}_{name}", row.stack)];
-            let mut names = self.services.iter().flat_map(spellings);
-            names.any(|name| name.eq_ignore_ascii_case(&row.service.name))
-        };
         let selected = rows
             .iter()
-            .filter(|row| self.services.is_empty() || is_named(row));
+            .filter(|row| self.services.is_empty() || self.services.contains(&row.service.name));
         selected.map(|row| &row.service).collect()
     }
 
@@ -85,7 +92,7 @@ impl StackSelection {
 }
 
 pub(crate) async fn restart(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
-    let check = |rows: &[ServiceRow]| {
+    let check = |selection: &StackSelection, rows: &[ServiceRow]| {
         let stack = &selection.stack;
         let idle = selection.count_idle(rows, selection.services.is_empty(), |service| {
             check_has_tasks(stack, service)
@@ -103,7 +110,7 @@ pub(crate) async fn restart(session: &Session, selection: StackSelection) -> any
 }
 
 pub(super) async fn stop(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
-    let check = |rows: &[ServiceRow]| {
+    let check = |selection: &StackSelection, rows: &[ServiceRow]| {
         let is_plain_job = |service: &&Service| service.settings.mode.is_job() && service.runs.is_none();
         let job = selection.select(rows).into_iter().find(is_plain_job);
         if let Some(Service { name, .. }) = job.filter(|_| !selection.services.is_empty()) {
@@ -120,35 +127,45 @@ pub(super) async fn start(session: &Session, selection: StackSelection) -> anyho
         Some(_) => Ok(()),
         None => check_has_tasks(&selection.stack, service),
     };
-    let check = |rows: &[ServiceRow]| selection.count_idle(rows, true, ensure_runs).map(drop);
+    let check = |selection: &StackSelection, rows: &[ServiceRow]| {
+        selection.count_idle(rows, true, ensure_runs).map(drop)
+    };
     run(session, &selection, Some(StackRunState::Started), check).await
 }
 
-/// Stops or starts the services, or restarts them if `state` is `None`. `check` receives the stack's services first.
+/// Stops or starts the services, or restarts them if `state` is `None`. `check` first receives the resolved selection
+/// and the stack's services.
 async fn run(
     session: &Session,
-    StackSelection {
-        wait,
-        stack,
-        services,
-    }: &StackSelection,
+    selection: &StackSelection,
     state: Option<StackRunState>,
-    check: impl FnOnce(&[ServiceRow]) -> anyhow::Result<()>,
+    check: impl FnOnce(&StackSelection, &[ServiceRow]) -> anyhow::Result<()>,
 ) -> anyhow::Result<Exit> {
+    let StackSelection { wait, stack, .. } = selection;
     let change = async {
         let mut cluster = session.cluster().await?;
         // The argument may be an id, but services are listed by their stack's name.
         let name = cluster.stack(stack).await?.name;
         let result = replicas::track_changes(&mut cluster, &name, async |cluster, before| {
-            check(before)?;
+            let known = StackServices::new(&name, before);
+            let resolved = selection.resolve(&known)?;
+            check(&resolved, before)?;
+            let services = Vec::from_iter(resolved.services.iter().map(|service| known.for_request(service)));
             match state {
-                Some(state) => cluster.set_stack_run_state(stack, services.clone(), state).await,
-                None => cluster.restart_stack(stack, services.clone()).await,
+                Some(state) => cluster.set_stack_run_state(stack, services, state).await,
+                None => cluster.restart_stack(stack, services).await,
             }
         });
         let result = result.await?;
         warn(&result.warnings);
-        print_result(stack, &result, wait.format);
+        if state.is_none() && wait.quiet && wait.format == Format::Table {
+            // The same lines as those of `service restart`.
+            for change in &result.changes {
+                wait.print_accepted(&format!("{}\n", change.name));
+            }
+        } else {
+            print_result(stack, &result, wait.format);
+        }
         let mut goals = goals(&result);
         if matches!(state, Some(StackRunState::Stopped)) {
             goals.values_mut().for_each(|goal| *goal = Goal::Stopped);

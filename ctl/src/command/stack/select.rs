@@ -13,6 +13,7 @@ use shoal_proto::spec::container::MountKind;
 use shoal_proto::suggest::suggest_names;
 
 use super::files::requires_file_error;
+use crate::command::service::name::position;
 
 /// Flags of `stack deploy`, `diff` and `pull` that override the Compose file.
 #[derive(Debug, Clone, Default, Args)]
@@ -57,15 +58,11 @@ impl SelectArgs {
             return Err(requires_file_error("--scale"));
         }
         let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
+        let mut selected = Vec::new();
         for requested in &self.only {
-            find_name(&names, stack, requested, "either revision")?;
+            selected.push(names[find_name(&names, stack, requested, "either revision")?].to_owned());
         }
-        let is_selected = |change: &PlannedChange| {
-            self.only
-                .iter()
-                .any(|item| matches_name(item, stack, &change.name))
-        };
-        changes.retain(|change| !self.is_partial() || is_selected(change));
+        changes.retain(|change| !self.is_partial() || selected.contains(&change.name));
         Ok(changes)
     }
 
@@ -81,12 +78,6 @@ impl SelectArgs {
     }
 }
 
-/// Returns whether `requested` is the service's name, with or without the stack prefix.
-fn matches_name(requested: &str, stack: &str, name: &str) -> bool {
-    let short = name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
-    name == requested || short == Some(requested)
-}
-
 /// Returns the index of a service, given its short or full name.
 fn service_index(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
     let names: Vec<&str> = spec
@@ -99,8 +90,7 @@ fn service_index(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
 
 /// Returns the index of `requested` in `names`. `source` describes their origin in the error message.
 fn find_name(names: &[&str], stack: &str, requested: &str, source: &str) -> anyhow::Result<usize> {
-    let index = names.iter().position(|name| matches_name(requested, stack, name));
-    index.ok_or_else(|| {
+    position(stack, requested, names).ok_or_else(|| {
         let (suggestion, names) = (suggest_names(requested, names), names.join(", "));
         usage_error(format!(
             "service {requested:?} not found in {source}; available services: {names}{suggestion}"

@@ -12,7 +12,7 @@ use shoal_core::ops::volume_move;
 use shoal_core::scheduler::data::TaskData;
 use shoal_core::state::predicates::{host_path_owner, origin_names};
 use shoal_core::state::{State, fold_name};
-use shoal_proto::id::NodeId;
+use shoal_proto::id::{NodeId, is_partial_id};
 use shoal_proto::object::data::DataMount;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::NAMESPACE_LABEL;
@@ -24,7 +24,6 @@ use shoal_proto::wire;
 use tonic::Status;
 
 use crate::api::filters::Filters;
-use crate::api::refs;
 use crate::dispatcher::volumes::{NodeVolumes, VolumeListing};
 use crate::names::task_name;
 
@@ -160,7 +159,7 @@ pub(crate) fn matches_filters(filters: &Filters, row: &wire::VolumeRow) -> bool 
     let default_driver = host_path_in(&row.name).map_or("local", |_| "");
     let driver = reported.map_or(default_driver, |reported| reported.driver.as_str());
     let is_node =
-        |node: &str| fold_name(node) == fold_name(&row.hostname) || refs::is_partial_id(&row.node_id, node);
+        |node: &str| fold_name(node) == fold_name(&row.hostname) || is_partial_id(&row.node_id, node);
     filters.matches_name("name", &row.name)
         && filters.matches("node", is_node)
         && filters.matches("service", |service| {
