@@ -78,19 +78,6 @@ impl StackServices {
         let (service, rest) = split(reference);
         Ok(self.resolve(service)? + rest)
     }
-
-    /// Spells a full name for a stack's request. The managers take both spellings there and prefer neither, so `shop_db`
-    /// could select `shop_shop_db`.
-    pub(crate) fn for_request(&self, name: &str) -> String {
-        let prefix = format!("{}_", self.stack);
-        let doubled = format!("{prefix}{name}");
-        let is_ambiguous = self
-            .names
-            .iter()
-            .any(|other| other.eq_ignore_ascii_case(&doubled));
-        let short = name.strip_prefix(&prefix).filter(|_| is_ambiguous);
-        short.unwrap_or(name).to_owned()
-    }
 }
 
 #[cfg(test)]
@@ -138,11 +125,5 @@ mod tests {
             let error = shop().expand(reference).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
-    }
-
-    #[test]
-    fn a_request_gets_the_spelling_that_fits_one_service() {
-        assert_eq!(shop().for_request("shop_db"), "db");
-        assert_eq!(shop().for_request("shop_shop_db"), "shop_shop_db");
     }
 }

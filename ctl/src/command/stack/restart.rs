@@ -150,7 +150,7 @@ async fn run(
             let known = StackServices::new(&name, before);
             let resolved = selection.resolve(&known)?;
             check(&resolved, before)?;
-            let services = Vec::from_iter(resolved.services.iter().map(|service| known.for_request(service)));
+            let services = resolved.services;
             match state {
                 Some(state) => cluster.set_stack_run_state(stack, services, state).await,
                 None => cluster.restart_stack(stack, services).await,

@@ -519,7 +519,7 @@ pub fn restart(
     Ok(planner.finish(newest))
 }
 
-/// Resolves service names, with or without the stack prefix, to ids. An empty list selects all services.
+/// Resolves full or else short service names to ids. An empty list selects all services.
 pub(super) fn select_services(
     stack: &str,
     live: &[Arc<Service>],
@@ -530,9 +530,8 @@ pub(super) fn select_services(
     }
     let find = |name: &String| {
         let spellings = [fold_name(name), fold_name(&format!("{stack}_{name}"))];
-        let found = live
-            .iter()
-            .find(|service| spellings.contains(&fold_name(&service.name)));
+        let named = |spelling| live.iter().find(|service| fold_name(&service.name) == spelling);
+        let found = spellings.into_iter().find_map(named);
         found.map(|service| service.id).ok_or_else(|| {
             let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
             let (suggestion, names) = (suggest_names(name, &names), names.join(", "));
