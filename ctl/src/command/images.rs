@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use shoal_client::api::{ClusterClient, ImageLookup, RegistryCredential};
-use shoal_client::exit::{self, Exit};
 use shoal_proto::object::registry::{is_denial, registry_of};
 use shoal_proto::object::service::{Platform, ServiceSpec, TaskTemplate};
 use shoal_proto::spec::constraint;
@@ -211,11 +210,7 @@ impl<'a> ImageResolver<'a> {
     /// may have it.
     async fn require_on_a_node(&mut self, service: &ServiceSpec, failure: &str) -> anyhow::Result<()> {
         let image = &service.template.container.image;
-        let possible_nodes = match self.cluster.possible_image_nodes(image).await {
-            // The managers are too old for this RPC, so skip the check.
-            Err(error) if exit::from_error(&error) == Exit::Failure => return Ok(()),
-            result => result?,
-        };
+        let possible_nodes = self.cluster.possible_image_nodes(image).await?;
         let constraints = constraint::parse_all(&service.template.placement.constraints)?;
         let nodes = self.cluster.nodes(Vec::new()).await?;
         let mut holders = nodes

@@ -122,10 +122,10 @@ impl Forwarder {
         let response = result.map_err(|_| {
             ApiError::unavailable("lost the connection to the manager; a change may still have been applied")
         })?;
-        // A manager without the Docker API treats the path as an unknown gRPC method.
+        // A manager that is not running as a member serves only gRPC.
         if response.headers().contains_key("grpc-status") {
-            let message = "the manager is too old for the Docker API: upgrade every manager";
-            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message));
+            let message = "the manager is locked or has not joined a cluster: see `shoal cluster status`";
+            return Err(ApiError::unavailable(message));
         }
         // After a denial the connection is not reused, because its certificate may have been replaced.
         if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status()) {

@@ -41,9 +41,7 @@ pub(super) async fn run(session: &Session, args: ClusterStatusArgs) -> anyhow::R
     match status.health {
         _ if status.quorum_lost => Ok(Exit::NoManager),
         Some(health) if args.check && health.state.is_problem() => Ok(Exit::CheckFailed),
-        None if args.check => anyhow::bail!(
-            "the leader is too old to report health: upgrade every manager (`shoal version` lists them)"
-        ),
+        None if args.check => anyhow::bail!("the manager has reported no health: run this again"),
         _ => Ok(Exit::Success),
     }
 }
