@@ -123,7 +123,7 @@ pub(super) fn is_running_or_explained(state: &State, task: &Task) -> bool {
     task.status.state == TaskState::Running || task.plan.pending.is_some() || lost
 }
 
-/// The number of tasks that started which a slot may keep as evidence, beside five failed starts.
+/// The number of tasks that a slot may keep as evidence, beside five failures.
 const EVIDENCE_MAX: usize = 4;
 
 /// Invariant 18: no slot keeps more terminal tasks than the cluster's history limit, apart from those
@@ -147,9 +147,11 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
             .tasks_of_slot(service, slot)
             .filter(|task| may_return(state, task));
         let mut tasks = state.tasks_of_slot(service, slot);
-        let is_at_rest = tasks.any(|task| accepts_connections(task))
-            && (state.service(service)).is_none_or(|it| rollout_state(it) == RolloutState::Completed)
-            && (state.slot(service, slot)).is_none_or(|it| it.attempts_total == 0 && it.crashes.is_none());
+        let failed = (state.slot(service, slot)).filter(|it| it.attempts_total > 0 || it.crashes.is_some());
+        let is_at_rest = tasks.any(|task| {
+            accepts_connections(task) && failed.is_none_or(|it| it.revision != task.plan.revision)
+        }) && (state.service(service))
+            .is_none_or(|it| rollout_state(it) == RolloutState::Completed);
         let allowed = if is_at_rest {
             limit
         } else {
