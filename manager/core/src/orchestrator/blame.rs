@@ -19,8 +19,8 @@ use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::RolloutDirection;
 
 use super::context::ServiceContext;
-use super::crash_loop;
 use super::slot::SlotTasks;
+use super::{crash_loop, crash_record};
 use crate::state::predicates::{could_not_start, has_started, is_starting};
 
 /// Outside failures that last this long use one attempt of a scheduled run, which would otherwise block all later runs.
@@ -85,10 +85,7 @@ pub(super) fn is_restoring(scope: &ServiceContext<'_>, task: &Task) -> bool {
     };
     // The older version's tasks may be long gone, so a lack of evidence is no objection.
     let has_failed_before = || {
-        let mut tasks = scope.state.tasks_of_slot(task.plan.service, task.plan.slot);
-        tasks.any(|old| {
-            old.meta.created_at < rollout.started_at && could_not_start(old) && scope.is_up_to_date(old)
-        })
+        crash_record::of(scope.state, task).is_some_and(|it| !it.has_started && it.at < rollout.started_at)
     };
     let good = scope.service.good_revision;
     good.is_some_and(|good| scope.has_desired_template(good))

@@ -52,7 +52,8 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
         };
         CrashRecord {
             template: revision.digest,
-            at: task.status.since,
+            has_started: has_started(task) || earlier.is_some_and(|earlier| earlier.has_started),
+            at: (earlier.filter(|_| !has_started(task))).map_or(task.status.since, |earlier| earlier.at),
             longest_run_ms: run_ms(task).max(earlier.map_or(0, |earlier| earlier.longest_run_ms)),
             short_runs,
             short_run_ms,
@@ -64,11 +65,15 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
             task.status.since
         };
         let ran_ms = task.status.running_since.map(|since| ended_at.ms_since(since));
-        let is_outlasted = |earlier: &&CrashRecord| recovery_ms(earlier).is_some_and(|ms| ran_ms >= Some(ms));
-        let Some(earlier) = earlier.filter(is_outlasted) else {
+        let is_outdated = |earlier: &&CrashRecord| match earlier.has_started {
+            true => recovery_ms(earlier).is_some_and(|ms| ran_ms >= Some(ms)),
+            false => has_started(task),
+        };
+        let Some(earlier) = earlier.filter(is_outdated) else {
             return;
         };
         CrashRecord {
+            has_started: true,
             short_runs: 0,
             short_run_ms: None,
             ..*earlier
@@ -82,12 +87,14 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
     records.drain(..records.len().saturating_sub(RECORDS_MAX));
 }
 
-/// Forgets the earlier crashes of other templates once the good one runs in the slot again.
+/// Forgets the earlier crashes of other templates once the good one runs in the slot again. A template that has never
+/// started keeps its record, so that a rollback to it does not wait for a registry.
 pub(super) fn note_running(draft: &mut Draft<'_>, service: &Service, task: &Task) {
     let (state, plan) = (draft.state, &task.plan);
     let digest = || state.revision(plan.revision).map(|revision| revision.digest);
-    let is_over =
-        |record: &CrashRecord| record.at <= task.meta.created_at && Some(record.template) != digest();
+    let is_over = |record: &CrashRecord| {
+        record.has_started && record.at <= task.meta.created_at && Some(record.template) != digest()
+    };
     let slot = state.slot(plan.service, plan.slot);
     if slot.is_some_and(|slot| slot.crash_records.iter().any(is_over))
         && is_good(state, service, plan.revision)

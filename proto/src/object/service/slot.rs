@@ -93,7 +93,9 @@ pub struct CrashStreak {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CrashRecord {
     pub template: Digest,
-    /// The time of the last crash or failed start.
+    /// Whether a container of the template has started in the slot.
+    pub has_started: bool,
+    /// The time of the last crash, or of the first failed start if no container has started.
     pub at: Timestamp,
     /// The longest run that ended in a crash. Zero if no task has run.
     pub longest_run_ms: u64,

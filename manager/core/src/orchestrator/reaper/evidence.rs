@@ -3,8 +3,9 @@
 //! | evidence | decides |
 //! | --- | --- |
 //! | the last task that started, of each of the last two templates | the blame for a failed start, and whether a rollback is safe |
+//! | the newest task | why the slot is empty |
 //! | the last crash | whether the slot has recovered |
-//! | the last few tasks that ended unstarted since a task started | the nodes to avoid |
+//! | the last few failures of the newest task's template | the nodes to avoid |
 //! | the tasks that an active one replaces, back to one that ran | whether it belongs to the rollout |
 //!
 //! A slot that is at rest has no evidence. Counts and durations of crashes are in the slot's `crash_record`.
@@ -20,7 +21,7 @@ use crate::draft::Draft;
 use crate::orchestrator::job::is_completion_record;
 use crate::orchestrator::probation::has_crashed;
 use crate::scheduler::rejections::REJECTIONS_MAX;
-use crate::state::predicates::{has_started, is_unfinished, rollout_state};
+use crate::state::predicates::{has_started, rollout_state};
 
 /// Returns the evidence among the tasks of a desired slot, which must be sorted oldest first.
 pub(super) fn among(draft: &Draft<'_>, tasks: &[&Arc<Task>]) -> Vec<TaskId> {
@@ -34,9 +35,9 @@ pub(super) fn among(draft: &Draft<'_>, tasks: &[&Arc<Task>]) -> Vec<TaskId> {
     let last = started().next();
     let previous = started().find(|task| Some(template(task)) != last.map(template));
     let crashed = started().find(|task| has_crashed(task));
-    let started_at = newest_first().filter_map(|task| task.status.running_since).max();
-    let unstarted = newest_first()
-        .filter(|task| !is_unfinished(task) && !has_started(task) && Some(task.status.since) >= started_at);
+    let newest = newest_first().next();
+    let failed =
+        newest_first().filter(|task| has_crashed(task) && Some(template(task)) == newest.map(template));
     let predecessor = |task: &&Task| {
         let (id, _) = task.plan.replaces()?;
         newest_first().find(|old| old.id == id)
@@ -47,8 +48,8 @@ pub(super) fn among(draft: &Draft<'_>, tasks: &[&Arc<Task>]) -> Vec<TaskId> {
             let earlier = |old: &&Task| predecessor(old).filter(|_| !has_started(old));
             successors(predecessor(&task), earlier).take(REJECTIONS_MAX)
         });
-    let runs = [last, previous, crashed].into_iter().flatten();
-    let evidence = runs.chain(unstarted.take(REJECTIONS_MAX)).chain(replaced);
+    let runs = [newest, last, previous, crashed].into_iter().flatten();
+    let evidence = runs.chain(failed.take(REJECTIONS_MAX)).chain(replaced);
     evidence.map(|task| task.id).collect()
 }
 
@@ -58,11 +59,14 @@ fn is_at_rest(draft: &Draft<'_>, tasks: &[&Task]) -> bool {
     let Some(plan) = tasks.last().map(|task| &task.plan) else {
         return true;
     };
-    let is_up = |task: &&Task| task.plan.desired.wants_to_run() && task.status.state == TaskState::Running;
     let slot = draft.slot(plan.service, plan.slot);
-    let has_failed = slot.is_some_and(|slot| slot.attempts_total > 0 || slot.crashes.is_some());
+    let failed = slot.filter(|slot| slot.attempts_total > 0 || slot.crashes.is_some());
+    let is_sound = |task: &&Task| {
+        task.plan.desired.wants_to_run()
+            && task.status.state == TaskState::Running
+            && failed.is_none_or(|slot| slot.revision != task.plan.revision)
+    };
     let service = state.service(plan.service);
     let is_updating = service.is_some_and(|service| rollout_state(service) != RolloutState::Completed);
-    tasks.iter().any(|task| is_completion_record(state, task))
-        || (tasks.iter().any(is_up) && !has_failed && !is_updating)
+    tasks.iter().any(|task| is_completion_record(state, task)) || (tasks.iter().any(is_sound) && !is_updating)
 }
