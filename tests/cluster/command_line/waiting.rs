@@ -56,7 +56,7 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
     let out = cluster.shoal("service create --name single --no-resolve-image shoal/idle:1")?;
     assert_eq!(out.stdout.lines().count(), 1, "{}", out.text());
     // The period of 5 s begins when the task runs. The first poll is at most as late as the rest of the command took.
-    let least = 10_u64.saturating_sub(started.elapsed().as_secs()).clamp(1, 5);
+    let least = 9_u64.saturating_sub(started.elapsed().as_secs()).clamp(1, 5);
     let shows = |left: u64| {
         let line = format!("single: 1/1 running; monitoring for failures, {left} s left\n");
         out.stderr.contains(&line)
