@@ -366,9 +366,14 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
             self.rollout.ended_at = Some(self.draft.now);
         }
         let until = self.release.deadline(monitor_ms);
-        Ok(match until.is_none_or(|until| self.draft.is_due(until)) {
-            true => Next::End,
-            false => Next::Continue,
-        })
+        let is_over = until.is_none_or(|until| self.draft.is_due(until));
+        // While only the old set serves, a rollback to it is the quickest way out of the outage.
+        let serves = |role| sets::count_serving(self.scope.state, self.scope.service, role) > 0;
+        Ok(
+            match is_over && (serves(TaskRole::Live) || !serves(TaskRole::Standby)) {
+                true => Next::End,
+                false => Next::Continue,
+            },
+        )
     }
 }

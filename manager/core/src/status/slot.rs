@@ -12,7 +12,7 @@ use shoal_proto::time::Timestamp;
 use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::moves::is_move;
-use crate::orchestrator::restart;
+use crate::orchestrator::{crash_loop, restart};
 use crate::scheduler::volumes::task_copies;
 use crate::state::predicates::{is_failed_run, is_lost, is_unfinished};
 use crate::text;
@@ -220,6 +220,7 @@ impl StatusEvaluator<'_> {
         // Without an exit code, the container may never have started, as after a failed pull.
         let verb = match last_failure {
             Some(Reason::TaskEnded { exit_code: None, .. }) => "failed",
+            _ if crash_loop::outside_streak_of(self.state, task).is_some() => "failed",
             _ => "crashed",
         };
         let detail = last_failure.map(|reason| format!(" ({})", text::reason(self.state, reason)));

@@ -54,12 +54,12 @@ async fn confirm(api: &Api, services: &[Arc<Service>]) -> Result<(), Status> {
         if Instant::now() >= deadline {
             return Err(Status::failed_precondition(format!(
                 "node {node} runs standby tasks and does not respond: try again once `shoal node ls` shows it as \
-                 down, or once its agent is back"
+                 down, or once its agent and Engine respond"
             )));
         }
         tokio::select! {
-            _ = acks.changed() => {}
-            _ = applied.changed() => {}
+            Ok(()) = acks.changed() => {}
+            Ok(()) = applied.changed() => {}
             () = sleep_until(deadline) => {}
         }
     }
