@@ -30,6 +30,7 @@ pub(super) enum Exception {
     Displaced,
     ProvenVersion,
     DrainInRollback,
+    ScaledDown,
     OutOfAttempts,
     UpdateFailed,
     TooRecent,
@@ -58,6 +59,9 @@ impl ListedException for Exception {
             }
             Self::DrainInRollback => {
                 "You drain a node during a rollback, so its replica moves with the earlier version."
+            }
+            Self::ScaledDown => {
+                "You scale down during an update, which removes a replica of the new version."
             }
             Self::OutOfAttempts => "A replica's own failures have used up `max_attempts`.",
             Self::UpdateFailed => "A fault has failed an update, because it looks like a bad version.",

@@ -199,7 +199,8 @@ impl Trial<'_> {
             && self.commanded_at != self.world.now
             && self.versions[before].application.is_good();
         let is_needless = self.unless(gives_up, |trial| {
-            trial.has_setback().then_some(Exception::UpdateFailed)
+            let is_emptied = (trial.desired_replicas() == 0).then_some(Exception::ScaledToZero);
+            is_emptied.or(trial.has_setback().then_some(Exception::UpdateFailed))
         });
         self.forbid(
             is_needless,

@@ -134,20 +134,18 @@ impl Trial<'_> {
         let lacks_replicas = is_healthy && self.serving().count() < self.expected_replicas();
         let shape = "G6: healthy, although replicas do not serve";
         self.forbid_for(2_000, lacks_replicas, shape, Self::lacks_news)?;
-        let is_looping = is_healthy && self.has_crash_loop();
+        let is_looping = is_healthy && self.serving().any(|replica| self.is_in_crash_loop(replica));
         self.forbid_for(2_000, is_looping, "G6: healthy in a crash loop", Self::lacks_news)
     }
 
     /// Returns whether a serving replica follows a series of crashes of its revision.
-    fn has_crash_loop(&self) -> bool {
-        self.serving().any(|replica| {
-            let crashes = self.defective_run(replica.slot).filter(|old| {
-                old.revision == replica.revision
-                    && old.phase == Phase::Failed
-                    && old.since + FRESH_MS < self.world.now
-            });
-            replica.is_defective && crashes.count() >= CRASH_LOOP
-        })
+    fn is_in_crash_loop(&self, replica: &Replica) -> bool {
+        let crashes = self.defective_run(replica.slot).filter(|old| {
+            old.revision == replica.revision
+                && old.phase == Phase::Failed
+                && old.since + FRESH_MS < self.world.now
+        });
+        replica.is_defective && crashes.count() >= CRASH_LOOP
     }
 
     /// Returns the number of replicas of a healthy service. A global service needs none on a lost host.
@@ -181,8 +179,9 @@ impl Trial<'_> {
             (serving + ended.count() >= required).then_some(Exception::TooRecent)
         });
         self.forbid(is_false, "G6: converged, although the new version does not serve")?;
+        let is_looping = |replica: &Replica| replica.version == version && self.is_in_crash_loop(replica);
         self.forbid(
-            expected > 0 && self.has_crash_loop(),
+            expected > 0 && self.serving().any(is_looping),
             "G6: converged in a crash loop",
         )
     }

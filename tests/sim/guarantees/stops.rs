@@ -148,7 +148,7 @@ impl Trial<'_> {
             true => settings.rollback.clone(),
             false => settings.update.clone(),
         };
-        let excuse = |trial: &Self| trial.excuse_spread(&stopped);
+        let excuse = |trial: &Self| trial.excuse_spread(&stopped, successor.version);
         let is_over_budget = self.unless(self.is_over_budget(&successor, &policy), |trial| {
             let is_proven = trial.proven.contains(&successor.version);
             excuse(trial).or(is_proven.then_some(Exception::ProvenVersion))
@@ -192,11 +192,14 @@ impl Trial<'_> {
         !was_full && successor.spoilt_slots >= policy.parallelism as usize + tolerated
     }
 
-    fn excuse_spread(&self, stopped: &Replica) -> Option<Exception> {
+    fn excuse_spread(&self, stopped: &Replica, version: usize) -> Option<Exception> {
+        let is_removed = |replica: &Replica| replica.is_removed && replica.version == version;
         if self.is_interrupting {
             Some(Exception::Interrupted)
         } else if self.continues_after_failure() {
             Some(Exception::ContinuedAfterFailure)
+        } else if self.replicas.iter().any(is_removed) {
+            Some(Exception::ScaledDown)
         } else {
             (self.is_rollback() && self.drained.contains(&stopped.host)).then_some(Exception::DrainInRollback)
         }

@@ -53,7 +53,12 @@ impl Site<'_> {
         fixes
             .iter()
             .filter(|fix| !fix.commands.is_empty())
-            .map(|fix| fix.commands.join(" && "))
+            .map(|fix| {
+                // The operator also runs a command that the description requires first.
+                let first = fix.description.split_once(", after `");
+                let first = first.and_then(|(_, rest)| Some(rest.split_once('`')?.0.to_owned()));
+                Vec::from_iter(first.into_iter().chain(fix.commands.iter().cloned())).join(" && ")
+            })
             .collect()
     }
 

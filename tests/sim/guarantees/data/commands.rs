@@ -302,7 +302,7 @@ impl Site<'_> {
         }
         self.was_recovered = true;
         (self.model.is_deployed, self.model.has_stack) = (then.is_deployed, then.has_stack);
-        self.model.recovered_host = then.live_host();
+        self.model.recovered_host = then.recovered_host.or(then.live_host());
         let mut restore = Restore {
             backup_at: state.newest_time(),
             restored_at: now,

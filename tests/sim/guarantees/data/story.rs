@@ -112,6 +112,8 @@ pub(super) const NAMED: &[&str] = &[
     "backup move-rm:2 lose:2 recover restore:3 rm-stack rm:1",
     "seed=75358695 backup stop rm:1 start recover lose:1 recover recover heal@500 lose:1 follow:1 lose:2 lose:1 follow:1",
     "use-empty:2 recover rm-stack@0 save recover-use:2",
+    "move:2 lose:2 recover save recover stop rm:1 rm:1",
+    "lose:1 follow:3 move:3 drain:3 crash follow:2",
     "backup lose:1 restore:2@500 move-rm:3@1500",
     "reboot:1 write drain:1 undrain write drain:1 crash follow:1",
     // The data in an image's `VOLUME` passes to each next task.
