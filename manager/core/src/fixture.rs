@@ -329,6 +329,7 @@ impl Fixture {
             earlier_ports: Vec::new(),
             earlier_images: Vec::new(),
             fallback_set: None,
+            good_ports: None,
             runs: None,
             registry_credentials: Vec::new(),
             docker_write: None,

@@ -128,6 +128,9 @@ pub struct Service {
     /// serving before its own tasks have stopped.
     #[serde(default)]
     pub fallback_set: Option<u64>,
+    /// The TCP ports on which the good revision's tasks listened when it became good, if they reported any list.
+    #[serde(default)]
+    pub good_ports: Option<Vec<u16>>,
 }
 
 impl Service {

@@ -70,7 +70,11 @@ impl Explanation {
             // The volumes of a global service, and those with a template in their name, cannot be moved.
             Some(node) if is_drained(node) && !is_global(service) && !names.concat().contains("{{") => {
                 let (_, commands) = move_commands(ctx, service, data_node, &names);
-                let description = format!("move {} to another node", text::volumes(&names));
+                let description = format!(
+                    "move {} to another node{}",
+                    text::volumes(&names),
+                    removals_before_move(ctx, service, data_node, &names)
+                );
                 vec![volume_fix(description, commands)]
             }
             Some(_) => Vec::new(),
@@ -130,19 +134,33 @@ fn move_commands(
 /// Suggests moving volumes from `data_node`, if another node satisfies the service's constraints.
 fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, names: &[String]) -> Option<Fix> {
     let (removes_constraints, commands) = move_commands(ctx, service, data_node, names);
-    let to = best_destination(ctx.state, data_node, &[service])?.id;
-    let mut description = format!(
-        "move {} to a node that satisfies the constraints",
-        text::volumes(names)
+    best_destination(ctx.state, data_node, &[service])?;
+    let description = format!(
+        "move {} to a node that satisfies the constraints{}",
+        text::volumes(names),
+        removals_before_move(ctx, service, data_node, names)
     );
-    for name in names {
-        if idle_copies(ctx.state, name).contains_key(&to) {
-            let node = text::node_for_command(ctx.state, to);
-            description +=
-                &format!(", after `shoal volume rm --node {node} {name}` has deleted the unused copy there");
-        }
-    }
     (!removes_constraints).then(|| volume_fix(description, commands))
+}
+
+/// Returns a clause for each unused copy on the suggested destination, which the move would refuse to overwrite.
+fn removals_before_move(
+    ctx: &ExplainContext<'_>,
+    service: &Service,
+    data_node: NodeId,
+    names: &[String],
+) -> String {
+    let Some(to) = best_destination(ctx.state, data_node, &[service]) else {
+        return String::new();
+    };
+    let node = text::node_for_command(ctx.state, to.id);
+    let occupied = names
+        .iter()
+        .filter(|name| idle_copies(ctx.state, name).contains_key(&to.id));
+    let clauses = occupied.map(|name| {
+        format!(", after `shoal volume rm --node {node} {name}` has deleted the unused copy there")
+    });
+    Vec::from_iter(clauses).concat()
 }
 
 /// Suggests restoring or discarding the volumes on a node that is down or removed.

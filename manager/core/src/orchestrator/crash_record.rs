@@ -9,7 +9,7 @@ use super::crash_loop::{STABLE_RUN_MS, is_short_crash, outlasting_ms, run_ms};
 use super::probation::{has_crashed, is_good};
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::{has_started, is_unfinished};
+use crate::state::predicates::{has_started, is_unfinished, lost_since};
 
 /// The number of templates that a slot remembers.
 const RECORDS_MAX: usize = 8;
@@ -64,7 +64,12 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
         } else {
             task.status.since
         };
-        let ran_ms = task.status.running_since.map(|since| ended_at.ms_since(since));
+        // Nobody knows how long a task on a lost node has run.
+        let running_since = task
+            .status
+            .running_since
+            .filter(|_| lost_since(state, task).is_none());
+        let ran_ms = running_since.map(|since| ended_at.ms_since(since));
         let is_outdated = |earlier: &&CrashRecord| match earlier.has_started {
             true => recovery_ms(earlier).is_some_and(|ms| ran_ms >= Some(ms)),
             false => has_started(task),

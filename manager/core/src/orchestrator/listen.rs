@@ -1,12 +1,13 @@
 //! Decides what a new task must do before it is ready, from what the service's earlier tasks did.
 //!
 //! The *targets* of a revision are the TCP container ports of its published ports, host ports and routes. The *model* of
-//! a new task is the version that its update replaces, or else its own version. A task awaits:
+//! a new task is the version that its update replaces, or else its own version. If that has never run, it is the good
+//! version, unless that is the newer one. A task awaits:
 //!
 //! | Tasks of the model | Awaited ports | For how long |
 //! | --- | --- | --- |
 //! | have not run, or their ports are unknown | the targets; without one, any port if another version listens | a minute, because a port may be unused |
-//! | have run | the targets, except those that the model left unused; if none remain, any port if the model listened | in an update until the progress deadline, otherwise a few minutes |
+//! | have run | the targets, except those that the model left unused; if none remain, any port if the model listened | until the progress deadline, or a few minutes if the model is its own version |
 //!
 //! A task also gets a *start grace* if no other version could serve in its place. Stopping it for a check that has never
 //! passed would then restore nothing, and could interrupt a migration again and again.
@@ -29,6 +30,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{DEFAULT_PROGRESS_DEADLINE_MS, FailureAction};
 
 use super::context::ServiceContext;
+use super::probation;
 use crate::draft::Draft;
 use crate::ports;
 use crate::state::State;
@@ -96,8 +98,9 @@ fn awaited_ports(
     let mut ports = targets(scope, revision);
     let with_ports = |model| Some((model, listening(scope, model)?));
     let of_replaced = replaced.and_then(with_ports);
-    let is_required = of_replaced.is_some();
-    let Some((model, used)) = of_replaced.or_else(|| with_ports(revision)) else {
+    let known =
+        (of_replaced.or_else(|| with_ports(revision))).or_else(|| with_ports(good_before(scope, revision)?));
+    let Some((model, used)) = known else {
         // The target of a rollback may have no stored task. It probably listens if the running version does.
         let mut others = scope.state.tasks_of_service(scope.service.id);
         let is_server =
@@ -107,6 +110,7 @@ fn awaited_ports(
             ..AwaitedPorts::default()
         });
     };
+    let is_required = model.id != revision.id;
     // The same program does not open a port merely because that is now published.
     let is_same_program = model.template.container == revision.template.container;
     let earlier_targets = targets(scope, model);
@@ -116,6 +120,20 @@ fn awaited_ports(
         is_required,
         are_used: true,
     })
+}
+
+/// Returns the good revision if the template of `revision` is newer, and so has never proved itself.
+fn good_before<'a>(scope: &ServiceContext<'a>, revision: &Revision) -> Option<&'a Revision> {
+    let good = scope.state.revision(scope.service.good_revision?)?;
+    let mut revisions = scope.state.revisions_of(scope.service.id);
+    let is_newer = revisions.all(|other| other.digest != revision.digest || other.number > good.number);
+    is_newer.then_some(good.as_ref())
+}
+
+/// Returns the ports to store when the desired revision becomes good, because its tasks may later be deleted.
+pub(super) fn ports_to_record(scope: &ServiceContext<'_>) -> Option<Vec<u16>> {
+    let used = listening(scope, scope.desired).filter(|_| scope.state.level() >= level::FIFTH);
+    used.map(Vec::from_iter)
 }
 
 /// Returns the targets of the desired version if its running tasks listen on none of them.
@@ -163,7 +181,12 @@ fn listening(scope: &ServiceContext<'_>, revision: &Revision) -> Option<BTreeSet
         tasks.retain(|task| is_unfinished(task));
     }
     let ports = tasks.iter().flat_map(|task| &task.status.listening).flatten();
-    (!tasks.is_empty()).then(|| ports.copied().collect())
+    let recorded = scope.service.good_ports.as_ref();
+    let recorded = recorded.filter(|_| probation::is_good(scope.state, scope.service, revision.id));
+    match tasks.is_empty() {
+        true => recorded.map(|ports| ports.iter().copied().collect()),
+        false => Some(ports.copied().collect()),
+    }
 }
 
 /// Returns whether the version `old` still serves when a task of `new` fails, or may return by a rollback.

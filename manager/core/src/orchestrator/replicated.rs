@@ -90,7 +90,12 @@ fn rank_for_keeping<'s, 'a: 's>(
 ) -> Vec<SlotKey> {
     let mut ranked: Vec<_> = slots.map(|slot| (removal_priority(scope, slot), slot)).collect();
     ranked.sort_by_key(|(priority, slot)| (*priority, slot.key));
-    interleave(&mut ranked, |slot| slot.main?.plan.node);
+    let volume_node = |key| scope.state.slot(scope.service.id, key)?.volume_node;
+    interleave(&mut ranked, |slot| {
+        slot.main
+            .and_then(|main| main.plan.node)
+            .or_else(|| volume_node(slot.key))
+    });
     let labels = spread_labels(&scope.desired.template.placement.spread);
     for depth in (1..=labels.len()).rev() {
         interleave(&mut ranked, |slot| {

@@ -25,7 +25,7 @@ use super::context::{ServiceContext, TaskNodeState};
 use super::restart;
 use super::slot::{SlotTasks, unfinished_predecessor};
 use super::update::{self, RolloutPlan};
-use super::{crash_record, job};
+use super::{crash_record, job, probation};
 use crate::draft::{Draft, EvictionBudget, NewTask};
 use crate::scheduler::data::TaskData;
 use crate::scheduler::volumes::{self, held_volume, moving_volume, superseded_volume, switched_volume};
@@ -374,9 +374,22 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             self.prepare_replacement(main, Reason::Updated, self.scope.desired.id);
         } else if main.plan.desired == DesiredState::Ready && self.is_being_undone(main) {
             self.replace_now_with(main, Reason::Updated, self.scope.desired.id);
+        } else if main.plan.desired == DesiredState::Ready && self.is_superseded_in_wait(main) {
+            self.draft.stop(main.id, DesiredState::Shutdown, Reason::Updated);
         } else if main.plan.desired == DesiredState::Ready {
             self.promote_when_due(main);
         }
+    }
+
+    /// Returns whether a slot's first task still waited for its dependencies when a newer version was deployed. They were
+    /// never met for its version, so it must not start.
+    fn is_superseded_in_wait(&self, task: &Task) -> bool {
+        let (state, service) = (self.scope.state, self.scope.service);
+        task.plan.replaces.is_none()
+            && task.plan.start_after.is_none()
+            && service.good_revision.is_some()
+            && !self.scope.is_up_to_date(task)
+            && !probation::is_good(state, service, task.plan.revision)
     }
 
     /// Starts the update of a slot. The old task keeps running until the new one is prepared. An old task

@@ -50,9 +50,8 @@ use self::origin::{has_rollout_template, is_rollout_task, is_update_replacement}
 use self::phase::{SlotPhase, SlotVerdict};
 use super::capacity::TentativeCapacity;
 use super::context::ServiceContext;
-use super::depends;
-use super::release;
 use super::slot::{SlotMap, SlotTasks, stop_timeout_ms};
+use super::{depends, listen, release};
 use crate::draft::Draft;
 use crate::scheduler::filter::PlacementRequest;
 use crate::state::predicates::{is_reachable, is_unfinished};
@@ -157,9 +156,14 @@ pub fn plan<'a>(
     plan.held = progress.outdated.first().copied().zip(hold);
     plan.retry = progress.retry;
     if rollout != service.rollout || good_revision != service.good_revision {
+        let good_ports = match good_revision == service.good_revision {
+            true => service.good_ports.clone(),
+            false => listen::ports_to_record(scope),
+        };
         draft.put_service(Service {
             rollout,
             good_revision,
+            good_ports,
             ..Service::clone(service)
         });
     }

@@ -111,7 +111,7 @@ impl<'s, 'd> VictimSearch<'s, 'd> {
         let is_optional = matches!(task.plan.replaces(), Some((_, Reason::Rebalanced(_))))
             || service.role_of(&task.plan) != TaskRole::Live;
         if is_optional
-            || !service.waits_for.is_empty()
+            || (!service.waits_for.is_empty() && task.plan.desired == DesiredState::Ready)
             || others().any(|(other, ..)| other.plan.service == service.id)
         {
             return None;

@@ -62,6 +62,7 @@ fn objects_round_trip() {
         earlier_ports: Vec::new(),
         earlier_images: Vec::new(),
         fallback_set: None,
+        good_ports: None,
         registry_credentials: Vec::new(),
         runs: service.runs.map(|runs| {
             Box::new(JobRuns {

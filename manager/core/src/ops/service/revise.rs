@@ -119,6 +119,7 @@ pub fn create(
         earlier_ports: Vec::new(),
         earlier_images: Vec::new(),
         fallback_set: None,
+        good_ports: None,
         runs: None,
         registry_credentials: Vec::new(),
     };
@@ -321,7 +322,7 @@ pub(super) fn plan_rollback(
     images::record(request.state, before, &mut service, Some(origin));
     end_for_rollback(request.state, &mut service, revision.digest);
     service.rollback_settings = None;
-    if has_run(request.state, before.id) {
+    if before.good_revision.is_some() || has_run(request.state, before.id) {
         // Once the service has run, a rollback never waits for dependencies.
         service.waits_for.clear();
     }

@@ -16,6 +16,7 @@ use super::fallback::CAPACITY_POLL_MS;
 use super::{RolloutProgress, is_update_replacement};
 use crate::draft::Draft;
 use crate::orchestrator::presence::Presence;
+use crate::orchestrator::probation;
 use crate::seen::{RollCallSubject, Witnesses};
 use crate::state::predicates::accepts_connections;
 
@@ -134,7 +135,7 @@ impl RolloutProgress<'_, '_> {
     }
 
     /// Returns the newest known good revision. A revision becomes good once it runs in every slot and has
-    /// passed the monitoring period.
+    /// passed the monitoring period and its probation.
     pub(super) fn good_revision(&self, draft: &mut Draft<'_>) -> Option<RevisionId> {
         let service = self.scope.service;
         let last_good = service.good_revision;
@@ -149,6 +150,7 @@ impl RolloutProgress<'_, '_> {
                 .filter(|main| slot_tasks.next.is_none() && self.scope.is_up_to_date(main));
             let running =
                 main.filter(|main| main.status.state == TaskState::Running && !main.status.is_unconfirmed);
+            let running = running.filter(|main| probation::has_passed(draft, service, main));
             let Some(since) = running.and_then(|main| main.status.running_since) else {
                 return last_good;
             };
