@@ -65,14 +65,19 @@ pub(super) fn check_scale_down(transition: &Transition<'_>, violations: &mut Vec
             continue;
         };
         let is_idle = |(_, tasks): &(SlotKey, Vec<&Arc<Task>>)| !tasks.iter().any(|task| is_running(task));
-        let mut idle = slots(transition.after, service).into_iter().filter(is_idle);
+        let (idle, running): (Vec<_>, Vec<_>) =
+            slots(transition.after, service).into_iter().partition(is_idle);
+        // With enough running slots, an idle one is not kept. Its task may have started, so it waits at the stop gate.
+        if Some(running.len() as u64) >= service.settings.mode.scale() {
+            continue;
+        }
         // A slot that this step also stops, for example for an update, was still running when the leader
         // chose.
         let was_idle = |slot: SlotKey| {
             let mut before = transition.before.tasks_of_slot(service.id, slot);
             !before.any(|other| is_running(other) && other.plan.desired.wants_to_run())
         };
-        if let Some((slot, _)) = idle.find(|(slot, _)| was_idle(*slot)) {
+        if let Some((slot, _)) = idle.into_iter().find(|(slot, _)| was_idle(*slot)) {
             violations.push(format!(
                 "running task {} was scaled down although idle slot {slot} was kept",
                 task.id

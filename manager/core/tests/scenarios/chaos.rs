@@ -576,6 +576,19 @@ fn revision_is_not_good_while_a_scale_down_waits_for_a_silent_node() {
     assert_heals_after(0, &events);
 }
 
+/// Regression test from the property below: a running task stops before the surplus ones on a silent node.
+#[test]
+fn scale_down_need_not_wait_for_a_silent_node() {
+    let events = [
+        Event::Lose(0),
+        Event::Scale(0, 6),
+        Event::Settle,
+        Event::Scale(0, 1),
+        Event::Step,
+    ];
+    assert_heals_after(0, &events);
+}
+
 fn assert_heals_after(seed: u64, events: &[Event]) {
     let mut world = play(cluster(seed, false), events);
     heal(&mut world);
