@@ -91,6 +91,11 @@ fn prepare(arguments: &str) -> io::Result<()> {
     for folder in LINKED.iter().filter(|folder| !copy.join(folder).is_symlink()) {
         symlink(root.join(folder), copy.join(folder))?;
     }
+    // The guarantee check includes a page of the guide.
+    let deploy = copy.join(MUTATED).join("deploy");
+    if !deploy.is_symlink() {
+        symlink(root.join("deploy"), deploy)?;
+    }
     fs::write(copy.join("Cargo.toml"), manifest)?;
     fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
     // The alias `sim` names this file by a relative path.
