@@ -153,4 +153,12 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("rollback-after-zero-replicas-needs-no-migration", "replicas=1 full migration on-failure=rollback deploy:failed-migration scale:down scale:up"),
     ("old-version-displaces-during-migration", "replicas=1 full migration outranks deploy:failed-migration cut:1"),
     ("scale-down-keeps-one-slot-per-volume", "volume full attempts=3 deploy:crashes-late scale:up"),
+    ("scale-down-waits-with-crashed-slot", "delay=30 deploy:turns-unhealthy crash:2 wait:45 scale:down"),
+    ("superseded-canary-stops-late", "replicas=3 canary seed=95 deploy:good wait:2 deploy:crashes-early no-quorum"),
+    ("deploy-ends-the-standby", "nodes=1 canary seed=97 migration deploy:turns-unhealthy wait:25 retry wait:2 reroute wait:12 deploy:new-port"),
+    ("rollback-to-older-version-that-never-listens", "unchecked deploy:broken deploy:slow wait:45 wait:45 rollback"),
+    ("returning-host-waits-for-its-turn", "global plain bind delay=30 unexposed deploy:crashes-early cut:1"),
+    ("global-deploy-while-all-nodes-are-down", "nodes=1 global deploy:wrong-constraint cut:1 wait:45 heal deploy:broken"),
+    ("exhausted-slot-keeps-its-volumes-node", "replicas=1 volume full attempts=3 deploy:new-port-crashes wait:2 scale:up"),
+    ("exhausted-slots-keep-their-volumes-nodes", "replicas=3 volume full attempts=3 scale:up deploy:broken"),
 ];

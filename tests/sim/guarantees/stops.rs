@@ -193,13 +193,25 @@ impl Trial<'_> {
     }
 
     fn excuse_spread(&self, stopped: &Replica, version: usize) -> Option<Exception> {
-        let is_removed = |replica: &Replica| replica.is_removed && replica.version == version;
+        // A surplus replica waits at the stop gate before its removal commits.
+        let wanted = self.replicas.iter().filter(|replica| !replica.is_removed);
+        let slots: BTreeSet<SlotKey> = wanted.map(|replica| replica.slot).collect();
+        let is_scaling_down = self.has_scaled_down && slots.len() > self.desired_replicas();
+        let is_removed = |replica: &Replica| {
+            replica.version == version
+                && (replica.is_removed || (is_scaling_down && replica.slot != stopped.slot))
+        };
+        // A newer deploy ends a release, with the replicas that it keeps out of traffic.
+        let is_left_over = self.is_out_of_traffic(stopped)
+            && (stopped.traffic == Traffic::NotYet || version < self.desired_version());
         if self.is_interrupting {
             Some(Exception::Interrupted)
         } else if self.continues_after_failure() {
             Some(Exception::ContinuedAfterFailure)
         } else if self.replicas.iter().any(is_removed) {
             Some(Exception::ScaledDown)
+        } else if is_left_over {
+            Some(Exception::OutOfTraffic)
         } else {
             (self.is_rollback() && self.drained.contains(&stopped.host)).then_some(Exception::DrainInRollback)
         }

@@ -7,6 +7,7 @@
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
@@ -92,7 +93,11 @@ pub fn may_return(state: &State, ended: &Task) -> bool {
     };
     let is_exhausted = state
         .slot(service.id, ended.plan.slot)
-        .is_some_and(|slot| slot.exhausted.is_some());
+        .is_some_and(|slot| match slot.exhausted {
+            // A corrected version can run only on the node of the slot's volumes.
+            Some(Reason::AttemptsExhausted { .. }) => slot.volume_node.is_none(),
+            ref reason => reason.is_some(),
+        });
     let is_down = wanted().all(|task| task.status.state != TaskState::Running)
         && (wanted().next().is_some() || !is_exhausted);
     let is_rolling = service
