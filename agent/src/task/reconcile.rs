@@ -34,8 +34,8 @@ pub const LEFTOVER_GRACE_MS: u64 = 60_000;
 pub struct LocalState {
     /// The desired state, as received from the managers.
     pub assignments: Assignments,
-    /// Whether a complete assignment set has arrived since the agent started. No leftover container is
-    /// removed before then.
+    /// Whether a complete assignment set has arrived since the agent started. Before then, no leftover
+    /// container is removed, and no task starts that may write to shared storage.
     pub has_complete_set: bool,
     /// The state machine of each task.
     pub records: BTreeMap<TaskId, TaskRecord>,
@@ -164,6 +164,14 @@ impl<'c> ContainersByTask<'c> {
     }
 }
 
+/// Returns a status message while a task that may write to shared storage is known only from the state file. While the host
+/// was off, an operator may have declared the task ended, so that another one writes now.
+fn stale_writer_wait_message(local: &LocalState, assigned: &AssignedTask) -> Option<String> {
+    let mut mounts = assigned.template.container.mounts.iter();
+    (!local.has_complete_set && mounts.any(|mount| mount.may_be_shared()))
+        .then(|| "waiting for a manager to confirm that no other task writes to its storage".to_owned())
+}
+
 /// Steps one task's state machine, and adds its action and retry time to the plan.
 fn step_task(
     local: &mut LocalState,
@@ -179,6 +187,7 @@ fn step_task(
             .or_else(|| scan_wait_message(local, by_task, assigned))
             .or_else(|| local.held_back.get(&task).cloned())
             .or_else(|| lease::wait_message(assigned, local.leases.get(&task)))
+            .or_else(|| stale_writer_wait_message(local, assigned))
     });
     let desired = match assigned {
         Some(assigned) => Some(DesiredTask::Assigned(assigned, wait_message.as_deref())),
