@@ -2,7 +2,7 @@
 //!
 //! The *targets* of a revision are the TCP container ports of its published ports, host ports and routes. The *model* of
 //! a new task is the version that its update replaces, or else its own version. If that has never run, it is the good
-//! version, unless that is the newer one. A task awaits:
+//! version. A task awaits:
 //!
 //! | Tasks of the model | Awaited ports | For how long |
 //! | --- | --- | --- |
@@ -98,8 +98,14 @@ fn awaited_ports(
     let mut ports = targets(scope, revision);
     let with_ports = |model| Some((model, listening(scope, model)?));
     let of_replaced = replaced.and_then(with_ports);
-    let known =
-        (of_replaced.or_else(|| with_ports(revision))).or_else(|| with_ports(good_before(scope, revision)?));
+    let of_good = || {
+        let good = scope.state.revision(scope.service.good_revision?)?;
+        let (good, used) = with_ports(good.as_ref())?;
+        // An older version may have needed fewer ports, so only the targets that the good one uses count for it.
+        (is_newer(scope, revision, good) || (!ports.is_empty() && ports.is_subset(&used)))
+            .then_some((good, used))
+    };
+    let known = of_replaced.or_else(|| with_ports(revision)).or_else(of_good);
     let Some((model, used)) = known else {
         // The target of a rollback may have no stored task. It probably listens if the running version does.
         let mut others = scope.state.tasks_of_service(scope.service.id);
@@ -122,12 +128,10 @@ fn awaited_ports(
     })
 }
 
-/// Returns the good revision if the template of `revision` is newer, and so has never proved itself.
-fn good_before<'a>(scope: &ServiceContext<'a>, revision: &Revision) -> Option<&'a Revision> {
-    let good = scope.state.revision(scope.service.good_revision?)?;
+/// Returns whether the template of `revision` was first deployed after `other`.
+fn is_newer(scope: &ServiceContext<'_>, revision: &Revision, other: &Revision) -> bool {
     let mut revisions = scope.state.revisions_of(scope.service.id);
-    let is_newer = revisions.all(|other| other.digest != revision.digest || other.number > good.number);
-    is_newer.then_some(good.as_ref())
+    revisions.all(|stored| stored.digest != revision.digest || stored.number > other.number)
 }
 
 /// Returns the ports to store when the desired revision becomes good, because its tasks may later be deleted.

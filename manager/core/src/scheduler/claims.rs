@@ -350,7 +350,11 @@ impl<'a> SlotHistory<'a> {
         }
         let latest = slot.latest()?;
         let record = state.slot(service.id, latest.plan.slot);
-        let is_exhausted = record.is_some_and(|record| record.exhausted.is_some());
+        let is_exhausted = record.is_some_and(|record| match record.exhausted {
+            // A corrected version can run only on the node of the slot's volumes, so the slot keeps that place.
+            Some(Reason::AttemptsExhausted { .. }) => record.volume_node.is_none(),
+            ref reason => reason.is_some(),
+        });
         let is_excluded =
             is_global(service) && !slot.suits(latest, &state.revision(service.revision)?.template);
         slot.stays_empty = is_exhausted || is_excluded;

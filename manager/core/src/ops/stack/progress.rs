@@ -22,11 +22,11 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::depends::{
     self, all_slots_match, is_condition_met, is_current_and_meets, last_exhausted_task,
 };
-use crate::orchestrator::{crash_loop, restart, run_once};
+use crate::orchestrator::{crash_loop, job, restart, run_once};
 use crate::scheduler::explain::tally;
 use crate::seen::Seen;
 use crate::state::State;
-use crate::state::predicates::{is_starting, is_unfinished, lost_since};
+use crate::state::predicates::{is_lost, is_starting, is_unfinished, lost_since};
 use crate::status::StatusEvaluator;
 
 /// The status of a stack deployment.
@@ -157,6 +157,9 @@ fn evaluate_service(
     if !service.waits_for.is_empty() {
         return converged_if(preexisting.has_stuck_dependency());
     }
+    if awaits_any_node(&ctx) && !preexisting.predates_deploy(ctx.desired.meta.created_at) {
+        return DeployProgress::InProgress;
+    }
     let may_complete = !service.settings.is_down_after_exit();
     if may_complete && is_condition_met(&ctx, Condition::Completed) {
         return DeployProgress::Converged;
@@ -213,6 +216,14 @@ fn lack_of_nodes(ctx: &ServiceContext<'_>) -> Option<Reason> {
     let obstacles = ctx.state.nodes().map(|node| request.suitability_obstacle(node));
     let obstacles: Vec<_> = obstacles.collect::<Option<_>>()?;
     (!obstacles.is_empty()).then(|| Reason::NoSuitableNode(tally(obstacles.into_iter())))
+}
+
+/// Returns whether a global service has no available node, so that nothing can show that it works.
+fn awaits_any_node(ctx: &ServiceContext<'_>) -> bool {
+    ctx.service.settings.mode == SchedulingMode::Global
+        && !ctx.service.is_stopped()
+        && ctx.state.nodes().any(|node| is_lost(node))
+        && job::eligible_nodes(ctx).next().is_none()
 }
 
 fn has_good_template(ctx: &ServiceContext<'_>) -> bool {

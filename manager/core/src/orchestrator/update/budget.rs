@@ -192,6 +192,16 @@ impl<'a> RolloutProgress<'_, 'a> {
             (gives_turn && !self.failed.contains(&main.plan.slot))
                 || (needs_node && is_gated && holds_other_node)
         });
-        withdrawn.map(|(main, _)| main.plan.slot).collect()
+        // A global task on a lost node takes a new turn when that returns.
+        let prepared = self.slots.values().filter_map(|slot| slot.next);
+        let stranded = prepared.filter(|next| {
+            self.scope.is_global()
+                && next.plan.desired == DesiredState::Ready
+                && is_update_replacement(next)
+                && self.on_lost_node(next)
+        });
+        (withdrawn.map(|(main, _)| main.plan.slot))
+            .chain(stranded.map(|next| next.plan.slot))
+            .collect()
     }
 }
