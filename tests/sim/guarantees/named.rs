@@ -161,4 +161,7 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("global-deploy-while-all-nodes-are-down", "nodes=1 global deploy:wrong-constraint cut:1 wait:45 heal deploy:broken"),
     ("exhausted-slot-keeps-its-volumes-node", "replicas=1 volume full attempts=3 deploy:new-port-crashes wait:2 scale:up"),
     ("exhausted-slots-keep-their-volumes-nodes", "replicas=3 volume full attempts=3 scale:up deploy:broken"),
+    ("host-returns-rebooted-after-monitor-period", "nodes=1 replicas=1 start-first seed=21 deploy:slow wait:25 lose:1"),
+    ("update-completes-as-rebooted-host-returns", "replicas=1 plain bind full seed=7 stackless respread deploy:new-port wait:5 lose:1"),
+    ("rollback-while-no-task-listens", "unexposed unchecked deploy:slow deploy:crashes-late wait:45 rollback"),
 ];

@@ -1,6 +1,7 @@
 //! Checks that a wait has a cause, and that the commands of `shoal why` end it when they are pasted.
 
 use shoal_core::explain::{ExplainContext, Explanation};
+use shoal_proto::object::node::Availability;
 
 use super::events::SETTLE_MS;
 use super::model::Journal;
@@ -155,6 +156,11 @@ impl Site<'_> {
             ["shoal", "volume", "rm", ..] => self.remove_volume(host?),
             ["shoal", "volume", "backup", ..] => {
                 refuse_if(self.disk(host?).is_none(), "there is no such volume")
+            }
+            ["shoal", "node", "update", "--availability", "active", _] => {
+                let host = host?;
+                self.set_availability(|other| other == host, Availability::Active);
+                Ok(())
             }
             ["shoal", "node", "rm", ..] => self.remove_node(host?),
             ["shoal", source, "restore", ..] => {

@@ -114,6 +114,8 @@ pub(super) const NAMED: &[&str] = &[
     "use-empty:2 recover rm-stack@0 save recover-use:2",
     "move:2 lose:2 recover save recover stop rm:1 rm:1",
     "lose:1 follow:3 move:3 drain:3 crash follow:2",
+    "drain:1 crash follow:2 lose:2 follow:3",
+    "image move-rm:2 lose:2 follow:2",
     // The host loses power between a task's assignment and its start.
     "seed=318820 shared reboot:1@1500 lose:1 follow:3",
     "backup lose:1 restore:2@500 move-rm:3@1500",
