@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use shoal_proto::id::NodeId;
+use shoal_proto::object::node::Availability;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::{CopyMark, CopyProblem, Volume};
@@ -181,6 +182,10 @@ fn other_node_fixes(
         let (is_current, history) = describe_copy(ctx, first, id, mark);
         let when = if is_lost(node) { " once that is back" } else { "" };
         let mut commands = Vec::from_iter(unpin_command(state, service, node));
+        if node.plan.availability != Availability::Active {
+            let name = text::node_for_command(state, id);
+            commands.push(format!("shoal node update --availability active {name}"));
+        }
         commands.push(format!(
             "shoal volume use --node {}{from} {}",
             text::node_for_command(state, id),

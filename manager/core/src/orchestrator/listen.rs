@@ -27,7 +27,7 @@ use shoal_proto::object::service::{Protocol, Revision};
 use shoal_proto::object::stack::StackFailureAction;
 use shoal_proto::object::target::{Frontend, TargetPorts};
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::{DEFAULT_PROGRESS_DEADLINE_MS, FailureAction};
+use shoal_proto::object::update::{DEFAULT_PROGRESS_DEADLINE_MS, FailureAction, RolloutDirection};
 
 use super::context::ServiceContext;
 use super::probation;
@@ -101,16 +101,19 @@ fn awaited_ports(
     let of_good = || {
         let good = scope.state.revision(scope.service.good_revision?)?;
         let (good, used) = with_ports(good.as_ref())?;
-        // An older version may have needed fewer ports, so only the targets that the good one uses count for it.
-        (is_newer(scope, revision, good) || (!ports.is_empty() && ports.is_subset(&used)))
+        // An earlier version may have needed fewer ports, so only the targets that the good one uses count for it.
+        let rollout = scope.running_rollout();
+        let is_rollback = rollout.is_some_and(|rollout| rollout.direction == RolloutDirection::Rollback);
+        ((is_newer(scope, revision, good) && !is_rollback) || (!ports.is_empty() && ports.is_subset(&used)))
             .then_some((good, used))
     };
     let known = of_replaced.or_else(|| with_ports(revision)).or_else(of_good);
     let Some((model, used)) = known else {
-        // The target of a rollback may have no stored task. It probably listens if the running version does.
+        // The target of a rollback may have no stored task. It probably listens if the running or the good version does.
         let mut others = scope.state.tasks_of_service(scope.service.id);
-        let is_server =
-            others.any(|task| is_unfinished(task) && task.status.listening.iter().flatten().next().is_some());
+        let is_server = others
+            .any(|task| is_unfinished(task) && task.status.listening.iter().flatten().next().is_some())
+            || scope.service.good_ports.iter().flatten().next().is_some();
         return (!ports.is_empty() || is_server).then(|| AwaitedPorts {
             ports: ports.into_iter().collect(),
             ..AwaitedPorts::default()

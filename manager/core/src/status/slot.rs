@@ -220,7 +220,7 @@ impl StatusEvaluator<'_> {
         // Without an exit code, the container may never have started, as after a failed pull.
         let verb = match last_failure {
             Some(Reason::TaskEnded { exit_code: None, .. }) => "failed",
-            _ if crash_loop::outside_streak_of(self.state, task).is_some() => "failed",
+            Some(_) if crash_loop::outside_streak_of(self.state, task).is_some() => "failed",
             _ => "crashed",
         };
         let detail = last_failure.map(|reason| format!(" ({})", text::reason(self.state, reason)));

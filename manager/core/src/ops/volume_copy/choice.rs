@@ -331,8 +331,11 @@ fn disown_in_history(state: &State, transaction: &mut Transaction, name: &str, n
     let Some(volume) = record_on(state, name, node).filter(|volume| volume.origin.is_some()) else {
         return;
     };
-    for task in state.tasks_on_node(node) {
-        if !is_unfinished(task)
+    // After a move, the tasks that wrote to the volume's only copy may be on another node.
+    let is_last_copy = volume.host_path().is_none() && state.volumes_named(name).count() == 1;
+    for task in state.tasks() {
+        if (is_last_copy || task.plan.node == Some(node))
+            && !is_unfinished(task)
             && !task.plan.disowns_data
             && TaskData::of(state, task).is_some_and(|data| data.uses(volume))
         {
