@@ -120,6 +120,11 @@ impl Site<'_> {
         self.forbid(!is_serving, "the commands of `why` do not end the wait");
     }
 
+    fn activate(&mut self, host: usize) -> Reply {
+        self.set_availability(|other| other == host, Availability::Active);
+        Ok(())
+    }
+
     /// Runs one printed command. `dump` is the file on the operator's workstation.
     fn paste(&mut self, command: &str, dump: &mut Journal) -> Reply {
         let words: Vec<&str> = command.split_whitespace().collect();
@@ -157,11 +162,7 @@ impl Site<'_> {
             ["shoal", "volume", "backup", ..] => {
                 refuse_if(self.disk(host?).is_none(), "there is no such volume")
             }
-            ["shoal", "node", "update", "--availability", "active", _] => {
-                let host = host?;
-                self.set_availability(|other| other == host, Availability::Active);
-                Ok(())
-            }
+            ["shoal", "node", "update", "--availability", "active", _] => self.activate(host?),
             ["shoal", "node", "rm", ..] => self.remove_node(host?),
             ["shoal", source, "restore", ..] => {
                 let content = if source == "backup" {

@@ -176,10 +176,7 @@ fn evaluate_service(
         };
     }
     // A global service gets no good revision while one of its nodes is down, so its other slots decide.
-    let has_lost_node = service.settings.mode == SchedulingMode::Global
-        && state
-            .tasks_of_service(service.id)
-            .any(|task| lost_since(state, task).is_some());
+    let has_lost_node = is_global_with_lost_task(state, service);
     let is_converged = StatusEvaluator::new(state, now).is_converged(service);
     if (exhausted_task.is_some() || has_lost_node) && is_converged && is_complete_or_monitored(&ctx, now) {
         return DeployProgress::Converged;
@@ -224,6 +221,11 @@ fn awaits_any_node(ctx: &ServiceContext<'_>) -> bool {
         && !ctx.service.is_stopped()
         && ctx.state.nodes().any(|node| is_lost(node))
         && job::eligible_nodes(ctx).next().is_none()
+}
+
+fn is_global_with_lost_task(state: &State, service: &Service) -> bool {
+    let mut tasks = state.tasks_of_service(service.id);
+    service.settings.mode == SchedulingMode::Global && tasks.any(|task| lost_since(state, task).is_some())
 }
 
 fn has_good_template(ctx: &ServiceContext<'_>) -> bool {
