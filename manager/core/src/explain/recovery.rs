@@ -16,6 +16,7 @@ use crate::ops::volume_move::{add_tied_names, best_destination, suggest_destinat
 use crate::orchestrator::context::ServiceContext;
 use crate::scheduler::data::TaskData;
 use crate::scheduler::volumes;
+use crate::state::State;
 use crate::state::predicates::{is_drained, is_global, is_lost, lost_since};
 use crate::text;
 
@@ -70,10 +71,12 @@ impl Explanation {
             // The volumes of a global service, and those with a template in their name, cannot be moved.
             Some(node) if is_drained(node) && !is_global(service) && !names.concat().contains("{{") => {
                 let (_, commands) = move_commands(ctx, service, data_node, &names);
+                let to = best_destination(state, data_node, &[service]);
+                let removals = to.map(|to| removals_before_move(state, to.id, &names));
                 let description = format!(
                     "move {} to another node{}",
                     text::volumes(&names),
-                    removals_before_move(ctx, service, data_node, &names)
+                    removals.unwrap_or_default()
                 );
                 vec![volume_fix(description, commands)]
             }
@@ -134,29 +137,21 @@ fn move_commands(
 /// Suggests moving volumes from `data_node`, if another node satisfies the service's constraints.
 fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, names: &[String]) -> Option<Fix> {
     let (removes_constraints, commands) = move_commands(ctx, service, data_node, names);
-    best_destination(ctx.state, data_node, &[service])?;
+    let to = best_destination(ctx.state, data_node, &[service])?.id;
     let description = format!(
         "move {} to a node that satisfies the constraints{}",
         text::volumes(names),
-        removals_before_move(ctx, service, data_node, names)
+        removals_before_move(ctx.state, to, names)
     );
     (!removes_constraints).then(|| volume_fix(description, commands))
 }
 
-/// Returns a clause for each unused copy on the suggested destination, which the move would refuse to overwrite.
-fn removals_before_move(
-    ctx: &ExplainContext<'_>,
-    service: &Service,
-    data_node: NodeId,
-    names: &[String],
-) -> String {
-    let Some(to) = best_destination(ctx.state, data_node, &[service]) else {
-        return String::new();
-    };
-    let node = text::node_for_command(ctx.state, to.id);
+/// Returns a clause for each unused copy on the destination `to`, which a move would refuse to overwrite.
+fn removals_before_move(state: &State, to: NodeId, names: &[String]) -> String {
+    let node = text::node_for_command(state, to);
     let occupied = names
         .iter()
-        .filter(|name| idle_copies(ctx.state, name).contains_key(&to.id));
+        .filter(|name| idle_copies(state, name).contains_key(&to));
     let clauses = occupied.map(|name| {
         format!(", after `shoal volume rm --node {node} {name}` has deleted the unused copy there")
     });

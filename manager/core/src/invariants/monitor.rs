@@ -13,14 +13,13 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{RestartCondition, Service, Slot};
+use shoal_proto::object::service::{RestartCondition, Service, Slot, differs_only_in_placement};
 use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
 use super::rules::{digest, is_live, is_stop_requested, never_started, policy, replaces, running_rollout};
 use super::{Transition, changed_services, changed_slots, changed_tasks};
-use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::state::State;
 
 /// A node that became ready this recently may still have been down in the state that the leader read.

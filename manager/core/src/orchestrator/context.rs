@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, RevisionId};
 use shoal_proto::object::reason::{Obstacle, Reason};
-use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
+use shoal_proto::object::service::{Revision, Service, Slot, SlotKey, differs_only_in_placement};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
 
-use super::{probation, restart, up_to_date};
+use super::{probation, restart};
 use crate::scheduler::data::TaskData;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::separation::Separations;
@@ -110,9 +110,7 @@ impl<'a> ServiceContext<'a> {
         let mut placement_only_diffs = self.placement_only_diffs.borrow_mut();
         *placement_only_diffs.entry(revision).or_insert_with(|| {
             let stored = self.state.revision(revision);
-            stored.is_some_and(|stored| {
-                up_to_date::differs_only_in_placement(&stored.template, &self.desired.template)
-            })
+            stored.is_some_and(|stored| differs_only_in_placement(&stored.template, &self.desired.template))
         })
     }
 

@@ -6,13 +6,12 @@
 //! streak that is newer than the slot's last attempt is an outside one.
 
 use shoal_proto::object::service::{CrashStreak, RestartPolicy, Service, Slot};
-use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::task::{Task, TaskState, is_failed_run};
 use shoal_proto::time::Timestamp;
 
 use super::crash_record;
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::is_failed_run;
 
 /// Number of consecutive failures that make a crash loop. From this failure on, the delay doubles each time.
 pub const CRASH_LOOP_THRESHOLD: u64 = 3;

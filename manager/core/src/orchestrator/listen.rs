@@ -187,13 +187,13 @@ fn listening(scope: &ServiceContext<'_>, revision: &Revision) -> Option<BTreeSet
     if tasks.iter().any(|task| is_unfinished(task)) {
         tasks.retain(|task| is_unfinished(task));
     }
-    let ports = tasks.iter().flat_map(|task| &task.status.listening).flatten();
-    let recorded = scope.service.good_ports.as_ref();
-    let recorded = recorded.filter(|_| probation::is_good(scope.state, scope.service, revision.id));
-    match tasks.is_empty() {
-        true => recorded.map(|ports| ports.iter().copied().collect()),
-        false => Some(ports.copied().collect()),
+    if tasks.is_empty() {
+        let recorded = scope.service.good_ports.as_ref()?;
+        return probation::is_good(scope.state, scope.service, revision.id)
+            .then(|| recorded.iter().copied().collect());
     }
+    let ports = tasks.iter().flat_map(|task| &task.status.listening).flatten();
+    Some(ports.copied().collect())
 }
 
 /// Returns whether the version `old` still serves when a task of `new` fails, or may return by a rollback.

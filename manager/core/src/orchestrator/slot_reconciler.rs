@@ -372,11 +372,18 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             self.begin_update(main);
         } else if self.plan.retry.contains(&slot_tasks.key) {
             self.prepare_replacement(main, Reason::Updated, self.scope.desired.id);
-        } else if main.plan.desired == DesiredState::Ready && self.is_being_undone(main) {
-            self.replace_now_with(main, Reason::Updated, self.scope.desired.id);
-        } else if main.plan.desired == DesiredState::Ready && self.is_superseded_in_wait(main) {
-            self.draft.stop(main.id, DesiredState::Shutdown, Reason::Updated);
         } else if main.plan.desired == DesiredState::Ready {
+            self.promote_or_discard(main);
+        }
+    }
+
+    /// Promotes a prepared task when it is due, unless its version must not start any more.
+    fn promote_or_discard(&mut self, main: &'a Arc<Task>) {
+        if self.is_being_undone(main) {
+            self.replace_now_with(main, Reason::Updated, self.scope.desired.id);
+        } else if self.is_superseded_in_wait(main) {
+            self.draft.stop(main.id, DesiredState::Shutdown, Reason::Updated);
+        } else {
             self.promote_when_due(main);
         }
     }

@@ -3,7 +3,6 @@
 //! A task is up to date if it has the desired template, or if only the placement rules differ and its node
 //! satisfies the new ones.
 
-pub use shoal_proto::object::service::differs_only_in_placement;
 use shoal_proto::object::task::Task;
 
 use super::context::ServiceContext;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::Cause;
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::differs_only_in_placement;
 use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
@@ -12,7 +13,6 @@ use super::cluster::DryRunCluster;
 use super::compare::displacement;
 use super::release::place_new_sets;
 use crate::ids::IdSource;
-use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::state::predicates::{is_serving, is_unfinished, lost_since};
 use crate::state::{Proposal, State, Transaction};
 use crate::text;

@@ -8,7 +8,6 @@ use shoal_proto::object::data::{DataMount, Storage};
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::overlap::{Handover, TaskTraits};
 use shoal_proto::object::service::{SchedulingMode, Service, TaskTemplate};
-pub use shoal_proto::object::task::is_failed_run;
 use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState, awaits_next_run};
 use shoal_proto::object::update::{RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy};
 use shoal_proto::time::Timestamp;

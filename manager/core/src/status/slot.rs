@@ -5,7 +5,7 @@ use std::sync::Arc;
 use shoal_proto::object::health::Health;
 use shoal_proto::object::health::HealthState::{Down, Healthy, Unknown, Updating};
 use shoal_proto::object::reason::{Obstacle, Reason};
-use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::task::{Task, TaskState, is_failed_run};
 use shoal_proto::object::volume::{CopyProblem, describe_data};
 use shoal_proto::time::Timestamp;
 
@@ -14,7 +14,7 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::moves::is_move;
 use crate::orchestrator::{crash_loop, restart};
 use crate::scheduler::volumes::task_copies;
-use crate::state::predicates::{is_failed_run, is_lost, is_unfinished};
+use crate::state::predicates::{is_lost, is_unfinished};
 use crate::text;
 
 /// The time without a task after which a slot that an update stops first counts as down.

@@ -6,13 +6,12 @@
 
 use std::sync::Arc;
 
-use shoal_proto::object::service::Revision;
+use shoal_proto::object::service::{Revision, differs_only_in_placement};
 use shoal_proto::object::task::Task;
 use shoal_proto::spec::docker_api::DockerWrite;
 
 use super::ServicePlan;
 use super::revise::ReviseRequest;
-use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::scheduler::filter::PlacementRequest;
 use crate::state::{Change, Object, State};
 
