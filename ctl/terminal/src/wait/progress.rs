@@ -498,7 +498,12 @@ fn state(
         let has_leaving_tasks = tasks
             .iter()
             .any(|t| is_leaving(t) && is_alive(t) && is_status_known(t));
-        return if row.monitor_left_ms.is_some() || has_surplus || has_leaving_tasks {
+        // Managers of the previous release report no monitor period, but mark the first revision as good after it.
+        let is_unproven = service.good_revision.is_none()
+            && service.settings.update.monitor_ms > 0
+            && row.desired > 0
+            && newest.values().all(|t| t.task.status.state == TaskState::Running);
+        return if row.monitor_left_ms.is_some() || is_unproven || has_surplus || has_leaving_tasks {
             ProgressState::InProgress
         } else {
             rolled_back.map_or(ProgressState::Converged, ProgressState::RolledBack)

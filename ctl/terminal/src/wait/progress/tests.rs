@@ -311,6 +311,16 @@ fn waits_for_the_monitor_period_that_the_managers_report() {
 }
 
 #[test]
+fn new_service_waits_for_its_good_revision_if_the_managers_report_no_period() {
+    let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    let mut row = service(1, None);
+    row.service.good_revision = None;
+    assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);
+    row.service.settings.update.monitor_ms = 0;
+    assert_eq!(for_service(&row, &tasks).state, ProgressState::Converged);
+}
+
+#[test]
 fn reports_the_last_failure_after_its_replacement_starts() {
     let mut failed = task(2, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
     failed.task.status.since = Timestamp::from_ms(2);
