@@ -61,7 +61,7 @@ impl ListedException for Exception {
                 "You drain a node during a rollback, so its replica moves with the earlier version."
             }
             Self::ScaledDown => {
-                "You scale down during an update, which removes a replica of the new version."
+                "You scale down during an update, which removes the replica that the delay was to watch."
             }
             Self::OutOfAttempts => "A replica's own failures have used up `max_attempts`.",
             Self::UpdateFailed => "A fault has failed an update, because it looks like a bad version.",

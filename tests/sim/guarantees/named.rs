@@ -1,11 +1,7 @@
 //! The cases that every run includes, by name. Add the shrunk case of each fault that the check finds.
 
 /// The names of the cases that are expected to fail.
-pub(super) const KNOWN_FAULTS: &[&str] = &[
-    // A returning node is ready a moment before its agent reports that the reboot has ended its tasks.
-    "host-returns-rebooted-after-monitor-period",
-    "update-completes-as-rebooted-host-returns",
-];
+pub(super) const KNOWN_FAULTS: &[&str] = &[];
 
 #[rustfmt::skip]
 pub(super) const CASES: &[(&str, &str)] = &[

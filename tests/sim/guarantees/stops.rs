@@ -169,9 +169,23 @@ impl Trial<'_> {
         let in_batch = (self.replacements.iter())
             .filter(|(other, at)| *other != slot && *at >= since && at + policy.delay_ms > began);
         let is_early = policy.delay_ms > 0 && in_batch.count() >= policy.parallelism as usize;
-        let is_early = self.unless(is_early, excuse);
+        let is_early = self.unless(is_early, |trial| {
+            let has_lost_batch = trial.has_lost_batch(&successor);
+            excuse(trial).or(has_lost_batch.then_some(Exception::ScaledDown))
+        });
         self.replacements.push((slot, began));
         self.forbid(is_early, "G2: a bad version skips the update delay")
+    }
+
+    /// Returns whether a scale-down has removed another slot with the version of `successor`, or is about to.
+    fn has_lost_batch(&self, successor: &Replica) -> bool {
+        let wanted = self.replicas.iter().filter(|replica| !replica.is_removed);
+        let slots: BTreeSet<SlotKey> = wanted.map(|replica| replica.slot).collect();
+        let is_scaling_down = self.has_scaled_down && slots.len() > self.desired_replicas();
+        self.replicas.iter().any(|replica| {
+            replica.version == successor.version
+                && (replica.is_removed || (is_scaling_down && replica.slot != successor.slot))
+        })
     }
 
     /// Returns whether a canary or blue-green release has started the replica.
@@ -193,14 +207,6 @@ impl Trial<'_> {
     }
 
     fn excuse_spread(&self, stopped: &Replica, version: usize) -> Option<Exception> {
-        // A surplus replica waits at the stop gate before its removal commits.
-        let wanted = self.replicas.iter().filter(|replica| !replica.is_removed);
-        let slots: BTreeSet<SlotKey> = wanted.map(|replica| replica.slot).collect();
-        let is_scaling_down = self.has_scaled_down && slots.len() > self.desired_replicas();
-        let is_removed = |replica: &Replica| {
-            replica.version == version
-                && (replica.is_removed || (is_scaling_down && replica.slot != stopped.slot))
-        };
         // A newer deploy ends a release, with the replicas that it keeps out of traffic.
         let is_left_over = self.is_out_of_traffic(stopped)
             && (stopped.traffic == Traffic::NotYet || version < self.desired_version());
@@ -208,8 +214,6 @@ impl Trial<'_> {
             Some(Exception::Interrupted)
         } else if self.continues_after_failure() {
             Some(Exception::ContinuedAfterFailure)
-        } else if self.replicas.iter().any(is_removed) {
-            Some(Exception::ScaledDown)
         } else if is_left_over {
             Some(Exception::OutOfTraffic)
         } else {
