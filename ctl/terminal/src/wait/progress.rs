@@ -498,12 +498,11 @@ fn state(
         let has_leaving_tasks = tasks
             .iter()
             .any(|t| is_leaving(t) && is_alive(t) && is_status_known(t));
-        // Managers of the previous release report no monitor period, but mark the first revision as good after it.
-        let is_unproven = service.good_revision.is_none()
-            && service.settings.update.monitor_ms > 0
-            && row.desired > 0
-            && newest.values().all(|t| t.task.status.state == TaskState::Running);
-        return if row.monitor_left_ms.is_some() || is_unproven || has_surplus || has_leaving_tasks {
+        return if row.monitor_left_ms.is_some()
+            || is_unproven(row, newest)
+            || has_surplus
+            || has_leaving_tasks
+        {
             ProgressState::InProgress
         } else {
             rolled_back.map_or(ProgressState::Converged, ProgressState::RolledBack)
@@ -522,6 +521,27 @@ fn state(
         }
         _ => ProgressState::InProgress,
     }
+}
+
+/// Returns true during the monitor period of a new service, or of one that starts from zero replicas. Managers of the
+/// previous release do not report that period, so the local clock times it.
+fn is_unproven(row: &ServiceRow, newest: &BTreeMap<SlotKey, &TaskRow>) -> bool {
+    let (service, tasks) = (&row.service, || newest.values().map(|row| &row.task));
+    let monitor_ms = service.settings.update.monitor_ms;
+    let follows_scale = service.settings_changed_at.get("replicas").is_some_and(|at| {
+        service
+            .rollout
+            .as_ref()
+            .is_none_or(|rollout| rollout.started_at < *at)
+            && tasks().all(|task| task.meta.created_at >= *at)
+    });
+    let started_at = tasks().filter_map(|task| task.status.running_since).max();
+    let is_recent =
+        started_at.is_some_and(|at| at.as_ms().abs_diff(shoal_client::clock::now().as_ms()) < monitor_ms);
+    monitor_ms > 0
+        && row.desired > 0
+        && tasks().all(|task| task.status.state == TaskState::Running)
+        && (service.good_revision.is_none() || (follows_scale && is_recent))
 }
 
 /// Returns true if the task's container may still exist.

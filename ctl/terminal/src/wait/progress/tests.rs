@@ -321,6 +321,21 @@ fn new_service_waits_for_its_good_revision_if_the_managers_report_no_period() {
 }
 
 #[test]
+fn start_from_zero_is_monitored_if_the_managers_report_no_period() {
+    let mut tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    let mut row = service(1, None);
+    row.service.settings.update.monitor_ms = 600_000;
+    (row.service.settings_changed_at).insert("replicas".to_owned(), Timestamp::ZERO);
+    for (since, state) in [
+        (shoal_client::clock::now(), ProgressState::InProgress),
+        (Timestamp::ZERO, ProgressState::Converged),
+    ] {
+        tasks[0].task.status.running_since = Some(since);
+        assert_eq!(for_service(&row, &tasks).state, state);
+    }
+}
+
+#[test]
 fn reports_the_last_failure_after_its_replacement_starts() {
     let mut failed = task(2, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
     failed.task.status.since = Timestamp::from_ms(2);
