@@ -184,9 +184,19 @@ fn reconcile_live(
             remove_slot(draft, slot_tasks, surplus);
         }
     }
+    let surplus = desired_slots
+        .surplus
+        .iter()
+        .filter(|(_, removal)| matches!(removal, SlotRemoval::ScaledDown));
+    let surplus = surplus.filter_map(|(key, _)| slots.get(key));
+    let abandoned = Vec::from_iter(
+        surplus
+            .filter(|slot| update::is_on_probation(draft, &scope, slot))
+            .map(|slot| slot.key),
+    );
     slots.set_keys(&desired_keys);
     slots.values().for_each(|slot| data::unmark_staying(draft, slot));
-    let plan = update::plan(draft, capacity, &scope, &slots);
+    let plan = update::plan(draft, capacity, &scope, &slots, &abandoned);
     if !plan.service_changed {
         SlotReconciler::new(draft, &scope, &plan).reconcile_all(slots.values(), desired_slots.truncated);
     }

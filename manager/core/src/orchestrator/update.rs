@@ -44,7 +44,7 @@ use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
-pub(super) use self::budget::tolerates;
+pub(super) use self::budget::{is_on_probation, tolerates};
 pub(super) use self::origin::replaces_lost_outdated;
 use self::origin::{has_rollout_template, is_rollout_task, is_update_replacement};
 use self::phase::{SlotPhase, SlotVerdict};
@@ -111,12 +111,13 @@ fn existed_at_resume(rollout: &Rollout, task: &Task) -> bool {
 }
 
 /// Advances the rollout and returns the actions allowed in this step. `slots` must hold only the desired
-/// slots.
+/// slots. `abandoned` are those that a scale-down removes while they are on probation.
 pub fn plan<'a>(
     draft: &mut Draft<'_>,
     capacity: &mut TentativeCapacity,
     scope: &ServiceContext<'a>,
     slots: &SlotMap<'a>,
+    abandoned: &[SlotKey],
 ) -> RolloutPlan {
     let mut plan = RolloutPlan::default();
     if scope.is_paused() || release::is_in_progress(scope.service) || depends::blocks_rollout(draft, scope) {
@@ -124,7 +125,7 @@ pub fn plan<'a>(
         return plan;
     }
     let progress = RolloutProgress::compute(draft, capacity, scope, slots);
-    if let Some(updated) = progress.apply_failure_action(draft) {
+    if let Some(updated) = progress.apply_failure_action(draft, abandoned) {
         draft.put_service(updated);
         draft.wake_by(draft.now);
         plan.service_changed = true;

@@ -25,6 +25,7 @@ use crate::draft::Draft;
 use crate::orchestrator::blame::{self, Blame};
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::crash_loop::CRASH_LOOP_THRESHOLD;
+use crate::orchestrator::crash_record;
 use crate::orchestrator::presence::Presence;
 use crate::orchestrator::probation::{self, has_crashed};
 use crate::orchestrator::slot::{SlotMap, SlotTasks};
@@ -56,6 +57,24 @@ pub(super) fn keeps_crashing(scope: &ServiceContext<'_>, task: &Task) -> bool {
         && scope.has_new_template()
         && slot.is_some_and(|slot| slot.attempts_total + 1 >= CRASH_LOOP_THRESHOLD)
         && blame::classify(scope, task) == Blame::Task
+}
+
+/// Returns whether the running update's template has crashed in a slot during this update, and has yet to recover there.
+pub(in crate::orchestrator) fn is_on_probation(
+    draft: &mut Draft<'_>,
+    scope: &ServiceContext<'_>,
+    slot: &SlotTasks<'_>,
+) -> bool {
+    let Some(update) = scope.unfinished_update().filter(|_| scope.has_new_template()) else {
+        return false;
+    };
+    let since = update.resumed_at.unwrap_or(update.started_at);
+    slot.live().any(|task| {
+        let recorded_at = crash_record::of(scope.state, task).map(|record| record.at);
+        scope.has_desired_template(task.plan.revision)
+            && has_crashed(task).then_some(task.status.since).or(recorded_at) >= Some(since)
+            && !probation::has_passed(draft, scope.service, task)
+    })
 }
 
 /// Returns the slots in which a failed update has started a task beside one that still serves.

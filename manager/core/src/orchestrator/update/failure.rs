@@ -6,7 +6,8 @@
 //! one version of the service's task template. A rollback copies an older revision under a new number.
 //!
 //! A slot has failed if its new task ends through its own fault before the monitor period is over. After that period,
-//! it fails with its third crash, or when the restart policy gives up. A successful exit is not a failure if the
+//! it fails with its third crash, when the restart policy gives up, or when a scale-down removes it before it has recovered.
+//! A successful exit is not a failure if the
 //! restart policy does not restart it.
 //!
 //! A slot has also failed if its new task is not running within the progress deadline, 10 minutes by default. The
@@ -15,7 +16,7 @@
 //! image pull, restarts it.
 
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::Service;
+use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::Fault;
 use shoal_proto::object::update::{FailureAction, Rollout, RolloutDirection, RolloutState};
 
@@ -25,19 +26,32 @@ use super::{RolloutProgress, tolerates};
 use crate::draft::Draft;
 use crate::orchestrator::context::ServiceContext;
 use crate::state::predicates::is_unfinished;
+use crate::text;
 
 impl RolloutProgress<'_, '_> {
     /// Pauses or rolls back a running rollout that has failed, and returns the changed service.
-    pub(super) fn apply_failure_action(&self, draft: &mut Draft<'_>) -> Option<Service> {
-        let (rollout, policy, total) = (
-            self.scope.running_rollout()?,
-            self.scope.policy(),
-            self.slots.len(),
+    pub(super) fn apply_failure_action(
+        &self,
+        draft: &mut Draft<'_>,
+        abandoned: &[SlotKey],
+    ) -> Option<Service> {
+        let (rollout, policy) = (self.scope.running_rollout()?, self.scope.policy());
+        let abandoned = if self.slots.len() == 0 { &[] } else { abandoned };
+        let (failed, total) = (
+            self.failed.len() + abandoned.len(),
+            self.slots.len() + abandoned.len(),
         );
-        let (failed, mut last) = match global::refused_placement(self.scope) {
-            Some(obstacles) => (total as u64, obstacles.to_string()),
-            None if tolerates(policy, self.failed.len(), total) => return None,
-            None => (self.failed.len() as u64, self.last_error(draft)),
+        let (failed, mut last) = match (global::refused_placement(self.scope), abandoned.first()) {
+            (Some(obstacles), _) => (total as u64, obstacles.to_string()),
+            _ if tolerates(policy, failed, total) => return None,
+            (None, Some(slot)) => {
+                let slot = text::slot_name(self.scope.state, self.scope.service.id, *slot);
+                (
+                    failed as u64,
+                    format!("{slot} crashed, and was scaled down before it had recovered"),
+                )
+            }
+            (None, None) => (failed as u64, self.last_error(draft)),
         };
         let service = Service::clone(self.scope.service);
         // A failed rollback pauses instead of starting another rollback.
