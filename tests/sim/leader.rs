@@ -427,7 +427,8 @@ impl World {
             return;
         };
         let cluster_now = leadership.now(self.now);
-        let Some(stored) = self.managers[leadership.manager].state.node(node) else {
+        let state = &self.managers[leadership.manager].state;
+        let Some(stored) = state.node(node) else {
             return;
         };
         let session_start = SessionStart {
@@ -435,7 +436,7 @@ impl World {
             boot_id: hello.boot.clone(),
             addr: None,
         };
-        let (epoch, change) = start_session(stored, session_start, cluster_now);
+        let (epoch, change) = start_session(state, stored, session_start, cluster_now);
         let session = self.ids.session(cluster_now);
         let mut transaction = Transaction::new();
         transaction.change(change);

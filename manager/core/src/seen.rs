@@ -50,6 +50,7 @@ pub struct SeenNode {
     pub epoch: u64,
     /// Whether the session is open.
     pub connection: SessionState,
+    pub(crate) opened_at: Timestamp,
     /// Time of the last heartbeat, or of the session's start.
     pub last_heartbeat_at: Timestamp,
     /// The position of that heartbeat among those of all nodes. Zero before the session's first heartbeat.
@@ -218,6 +219,7 @@ impl Seen {
             session,
             epoch,
             connection,
+            opened_at: now,
             last_heartbeat_at: now,
             last_heartbeat_number: 0,
             engine_unresponsive_since: None,

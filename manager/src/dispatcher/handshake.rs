@@ -117,7 +117,7 @@ pub(super) async fn record_arrival(
         addr: hello.address.or(stored.status.addr),
     };
 
-    let (epoch, change) = liveness::start_session(stored, arrival, dispatcher.store.leader.now());
+    let (epoch, change) = liveness::start_session(&state, stored, arrival, dispatcher.store.leader.now());
     let mut transaction = Transaction::new();
     transaction
         .guard(Guard::Exists(ObjectKey::Node(node)))

@@ -20,9 +20,10 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::{ClusterSpec, HEARTBEAT_PERIOD_DEFAULT_MS, HEARTBEAT_PERIOD_MAX_MS};
 use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState, NodeStatus};
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
-use crate::seen::{Seen, SeenNode, SessionState};
+use crate::seen::{REPORT_POLL_MS, Seen, SeenNode, SessionState};
 use crate::state::{Change, State, Transaction};
 use crate::step::ReconcileStep;
 
@@ -85,10 +86,15 @@ impl HeartbeatPolicy {
 
 /// Returns the epoch of a node's new session and the change to propose for it. The change invalidates reports
 /// from earlier sessions. It marks the node ready, unless its Engine is down: only the agent's report ends that.
-pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, Change) {
+///
+/// A host that has rebooted while it was down stays down until it has reported the end of its tasks, which would otherwise
+/// count as serving again.
+pub fn start_session(state: &State, node: &Node, start: SessionStart, now: Timestamp) -> (u64, Change) {
     let epoch = node.status.epoch + 1;
+    let has_dead_tasks = start.boot_id != node.status.boot_id && has_running_task(state, node);
     let (state, reason) = match node.status.state {
         NodeState::EngineDown => (NodeState::EngineDown, node.status.reason.clone()),
+        NodeState::Down if has_dead_tasks => (NodeState::Down, Some(Reason::HostRebooted)),
         _ => (NodeState::Ready, None),
     };
     let status = NodeStatus {
@@ -108,10 +114,14 @@ pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, 
     (epoch, change)
 }
 
+fn has_running_task(state: &State, node: &Node) -> bool {
+    let mut tasks = state.tasks_on_node(node.id);
+    tasks.any(|task| task.status.state == TaskState::Running)
+}
+
 /// Checks every node. Returns the node state changes and the earliest deadline.
 pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
     let mut step = ReconcileStep::default();
-    let policy = HeartbeatPolicy::of(state);
     // Both are sorted by id, and a merge is faster than a lookup for each node.
     let mut sessions = seen.nodes().peekable();
     for node in state.nodes() {
@@ -120,7 +130,7 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
         let session = sessions
             .next_if(|(id, _)| *id == node.id)
             .map(|(_, session)| session);
-        record(&mut step, node, evaluate(node, session, policy, seen, now), now);
+        record(&mut step, node, evaluate(state, node, session, seen, now), now);
     }
     step
 }
@@ -172,23 +182,27 @@ impl LastCheck {
             ..ReconcileStep::default()
         };
         for node in changed.into_iter().filter_map(|id| state.node(id)) {
-            let liveness = evaluate(node, seen.node(node.id), policy, seen, now);
+            let liveness = evaluate(state, node, seen.node(node.id), seen, now);
             record(&mut step, node, liveness, now);
         }
         Some(step)
     }
 }
 
-fn evaluate(
-    node: &Node,
-    session: Option<&SeenNode>,
-    policy: HeartbeatPolicy,
-    seen: &Seen,
-    now: Timestamp,
-) -> Liveness {
-    match session {
-        Some(session) => evaluate_with_session(node, session, seen, policy, now),
-        None => evaluate_without_session(node, seen, policy, now),
+fn evaluate(state: &State, node: &Node, session: Option<&SeenNode>, seen: &Seen, now: Timestamp) -> Liveness {
+    let policy = HeartbeatPolicy::of(state);
+    let Some(session) = session else {
+        return evaluate_without_session(node, seen, policy, now);
+    };
+    let liveness = evaluate_with_session(node, session, seen, policy, now);
+    // The wait has a limit, because a task may also have started since the boot.
+    let awaits_ends = liveness.state == NodeState::Ready
+        && node.status.reason == Some(Reason::HostRebooted)
+        && now < session.opened_at + policy.engine_grace_ms
+        && has_running_task(state, node);
+    match awaits_ends {
+        true => unchanged(node, Some(now + REPORT_POLL_MS)),
+        false => liveness,
     }
 }
 

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::node::{NodeDescription, NodeState};
+use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
 use super::{HeartbeatPolicy, LivenessCache, SessionStart, decide, start_session};
@@ -271,7 +272,12 @@ fn returning_node_stays_ready_between_the_commit_and_the_start_of_its_session() 
         boot_id: "b2".to_owned(),
         addr: None,
     };
-    let (_, change) = start_session(fixture.state.node(node).unwrap(), start, fixture.now);
+    let (_, change) = start_session(
+        &fixture.state,
+        fixture.state.node(node).unwrap(),
+        start,
+        fixture.now,
+    );
     fixture.change(change);
     let deadline = fixture.now + 6_000;
     assert_eq!(
@@ -281,6 +287,40 @@ fn returning_node_stays_ready_between_the_commit_and_the_start_of_its_session() 
     // The session never starts.
     fixture.now = deadline;
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+}
+
+#[test]
+fn rebooted_host_stays_down_until_its_tasks_have_ended() {
+    for reports_the_end in [true, false] {
+        let (mut fixture, node, mut seen) = one_node();
+        let web = fixture.service("web", 1);
+        let task = fixture.task(web, 1, Some(node), TaskState::Running);
+        fixture.mark_down(node);
+        let start = SessionStart {
+            description: NodeDescription::default(),
+            boot_id: "b2".to_owned(),
+            addr: None,
+        };
+        let (epoch, change) = start_session(
+            &fixture.state,
+            fixture.state.node(node).unwrap(),
+            start,
+            fixture.now,
+        );
+        fixture.change(change);
+        let session = session(&mut fixture);
+        seen.session_opened(node, session, epoch, fixture.now);
+        assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+        if reports_the_end {
+            let mut status = Box::new(fixture.get_task(task).status);
+            (status.state, status.epoch) = (TaskState::Failed, epoch);
+            fixture.change(Change::TaskStatus { task, node, status });
+        } else {
+            fixture.now = fixture.now + fixture.state.cluster_spec().engine_grace_ms;
+            seen.heartbeat(node, session, 0, fixture.now).unwrap();
+        }
+        assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+    }
 }
 
 #[test]
@@ -294,7 +334,12 @@ fn new_session_leaves_an_engine_down_until_it_responds() {
         boot_id: String::new(),
         addr: None,
     };
-    let (epoch, change) = start_session(fixture.state.node(node).unwrap(), start, fixture.now);
+    let (epoch, change) = start_session(
+        &fixture.state,
+        fixture.state.node(node).unwrap(),
+        start,
+        fixture.now,
+    );
     fixture.change(change);
     let session = session(&mut fixture);
     seen.session_opened(node, session, epoch, fixture.now);
@@ -321,7 +366,12 @@ fn new_session_updates_the_epoch_and_description() {
         boot_id: "b2".to_owned(),
         addr: None,
     };
-    let (epoch, change) = start_session(fixture.state.node(node).unwrap(), start, fixture.now);
+    let (epoch, change) = start_session(
+        &fixture.state,
+        fixture.state.node(node).unwrap(),
+        start,
+        fixture.now,
+    );
     fixture.change(change);
     let status = &fixture.state.node(node).unwrap().status;
     assert_eq!((epoch, status.epoch, status.boot_id.as_str()), (2, 2, "b2"));
