@@ -151,7 +151,10 @@ impl Trial<'_> {
         let excuse = |trial: &Self| trial.excuse_spread(&stopped, successor.version);
         let is_over_budget = self.unless(self.is_over_budget(&successor, &policy), |trial| {
             let is_proven = trial.proven.contains(&successor.version);
-            excuse(trial).or(is_proven.then_some(Exception::ProvenVersion))
+            // The operator has removed the replica before the managers could learn of its crash.
+            let is_unseen = trial.has_lost_batch(&successor) && trial.blind.contains(&trial.commanded_at);
+            (excuse(trial).or(is_proven.then_some(Exception::ProvenVersion)))
+                .or(is_unseen.then_some(Exception::TooRecent))
         });
         self.forbid(
             is_over_budget,
