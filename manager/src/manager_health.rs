@@ -46,7 +46,7 @@ pub(crate) fn reports(
                 Duration::ZERO,
             )
         } else if let Some(duration) = raft.stalled_for(id) {
-            down(stalled_message(&name), duration)
+            down(stalled_message(&name, &manager.address), duration)
         } else if let Some(offset_ms) = raft.clock_error_ms(id) {
             Some(HealthState::Degraded.with_reason(wrong_clock_reason(offset_ms), now))
         } else {
@@ -57,10 +57,11 @@ pub(crate) fn reports(
     raft.members().voters.iter().map(report).collect()
 }
 
-fn stalled_message(name: &str) -> String {
+fn stalled_message(name: &str, address: &str) -> String {
     format!(
-        "it responds, but stores no new log entries. Unless it is receiving a large snapshot, replace its data: run \
-         `shoal node demote {name}`, then `shoal node promote {name}`"
+        "it responds, but stores no new log entries. First check that its firewall admits new connections to {address}. If \
+         so, and unless it is receiving a large snapshot, replace its data: run `shoal node demote {name}`, then `shoal node \
+         promote {name}`"
     )
 }
 

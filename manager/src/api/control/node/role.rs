@@ -145,6 +145,12 @@ pub(super) async fn wait_for_role(
     if reached.is_ok() {
         return Ok(Vec::new());
     }
+    if role == NodeRole::Manager {
+        return Ok(vec![format!(
+            "node {name} is not a manager after {ROLE_CHANGE_TIMEOUT:?}: check that the other managers can connect to its \
+             manager's port, see `journalctl -u shoal-manager` on it, and promote it again"
+        )]);
+    }
     let suffix = blocked_reason(api, node, role).await;
     Ok(vec![format!(
         "node {name} is not a {role} after {ROLE_CHANGE_TIMEOUT:?}{suffix}; the role change continues in \
@@ -181,7 +187,7 @@ async fn blocked_reason(api: &Api, node: NodeId, role: NodeRole) -> String {
         return String::new();
     };
     match check_now(api, node, role).await {
-        Err(reason) if role == NodeRole::Worker => format!(": {}", with_names(&state, reason.message())),
-        _ => String::new(),
+        Err(reason) => format!(": {}", with_names(&state, reason.message())),
+        Ok(()) => String::new(),
     }
 }
