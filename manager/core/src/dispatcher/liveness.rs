@@ -95,7 +95,7 @@ pub fn start_session(state: &State, node: &Node, start: SessionStart, now: Times
     let (state, reason) = match node.status.state {
         NodeState::EngineDown => (NodeState::EngineDown, node.status.reason.clone()),
         NodeState::Down if has_dead_tasks => (NodeState::Down, Some(Reason::HostRebooted)),
-        _ => (NodeState::Ready, None),
+        _ => (NodeState::Ready, has_dead_tasks.then_some(Reason::HostRebooted)),
     };
     let status = NodeStatus {
         version: 0,
@@ -194,15 +194,22 @@ fn evaluate(state: &State, node: &Node, session: Option<&SeenNode>, seen: &Seen,
     let Some(session) = session else {
         return evaluate_without_session(node, seen, policy, now);
     };
-    let liveness = evaluate_with_session(node, session, seen, policy, now);
-    // The wait has a limit, because a task may also have started since the boot.
-    let awaits_ends = liveness.state == NodeState::Ready
-        && node.status.reason == Some(Reason::HostRebooted)
+    // The limit is needed because a task may also have started since the boot.
+    let has_dead_tasks = node.status.reason == Some(Reason::HostRebooted)
         && now < session.opened_at + policy.engine_grace_ms
         && has_running_task(state, node);
-    match awaits_ends {
-        true => unchanged(node, Some(now + REPORT_POLL_MS)),
-        false => liveness,
+    if !has_dead_tasks {
+        return evaluate_with_session(node, session, seen, policy, now);
+    }
+    // The Engine's grace period is for containers that outlive its outage.
+    let policy = HeartbeatPolicy {
+        engine_grace_ms: 0,
+        ..policy
+    };
+    let liveness = evaluate_with_session(node, session, seen, policy, now);
+    match (node.status.state, liveness.state) {
+        (NodeState::Down, NodeState::Ready) => unchanged(node, Some(now + REPORT_POLL_MS)),
+        _ => liveness,
     }
 }
 
@@ -287,10 +294,13 @@ fn evaluate_with_session(
     if now < engine_deadline {
         return unchanged(node, Some(deadline.min(engine_deadline)));
     }
+    let duration = match policy.engine_grace_ms {
+        0 => "since the host's boot".to_owned(),
+        ms => format!("for {}", format_seconds(ms)),
+    };
     let message = format!(
-        "Docker Engine on node {} has not responded for {}",
-        node.name(),
-        format_seconds(policy.engine_grace_ms)
+        "Docker Engine on node {} has not responded {duration}",
+        node.name()
     );
     let reason = Some(Reason::Other(message));
     Liveness {

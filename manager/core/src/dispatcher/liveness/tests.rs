@@ -324,6 +324,31 @@ fn rebooted_host_stays_down_until_its_tasks_have_ended() {
 }
 
 #[test]
+fn engine_of_a_rebooted_host_gets_no_grace_period() {
+    let (mut fixture, node, mut seen) = one_node();
+    let web = fixture.service("web", 1);
+    fixture.task(web, 1, Some(node), TaskState::Running);
+    let start = SessionStart {
+        description: NodeDescription::default(),
+        boot_id: "b2".to_owned(),
+        addr: None,
+    };
+    let (epoch, change) = start_session(
+        &fixture.state,
+        fixture.state.node(node).unwrap(),
+        start,
+        fixture.now,
+    );
+    fixture.change(change);
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, epoch, fixture.now);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+    seen.set_engine_health(node, session, EngineHealth::Unresponsive, fixture.now)
+        .unwrap();
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::EngineDown);
+}
+
+#[test]
 fn new_session_leaves_an_engine_down_until_it_responds() {
     let (mut fixture, node, mut seen) = one_node();
     let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
