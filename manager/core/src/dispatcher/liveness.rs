@@ -295,7 +295,7 @@ fn evaluate_with_session(
         return unchanged(node, Some(deadline.min(engine_deadline)));
     }
     let duration = match policy.engine_grace_ms {
-        0 => "since the host's boot".to_owned(),
+        0 if node.status.reason == Some(Reason::HostRebooted) => "since the host's boot".to_owned(),
         ms => format!("for {}", format_seconds(ms)),
     };
     let message = format!(
