@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use shoal_identity::{DialError, dial_local};
@@ -28,18 +28,16 @@ pub struct DaemonClient(LocalClient<Channel>);
 /// An error from a request to a local daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonCallError {
-    /// No daemon is listening on the socket.
+    /// No daemon is listening on the socket, or this user may not open it.
     #[error(
-        "{program} is not running (cannot connect to {}): start it with `systemctl start {program}` or \
-         `{program} run`",
-        .path.display(), program = .kind.program()
+        "{reason}: run this command as root, and start the daemon with `systemctl start {program}` or `{program} run`",
+        program = .kind.program()
     )]
     Unreachable {
         /// The expected daemon.
         kind: DaemonKind,
-        /// The socket path.
-        path: PathBuf,
-        source: DialError,
+        /// Not a `source`, because its message already has the root cause.
+        reason: DialError,
     },
     /// The daemon closed the connection without a response.
     #[error(
@@ -169,11 +167,7 @@ impl DaemonClient {
     pub async fn connect(kind: DaemonKind, socket: &Path) -> Result<Self, DaemonCallError> {
         let channel = dial_local(socket)
             .await
-            .map_err(|source| DaemonCallError::Unreachable {
-                kind,
-                path: socket.to_owned(),
-                source,
-            })?;
+            .map_err(|reason| DaemonCallError::Unreachable { kind, reason })?;
         Ok(Self(LocalClient::new(channel)))
     }
 
@@ -340,5 +334,7 @@ mod tests {
             error.to_string().contains("`systemctl start shoal-agent`"),
             "{error}"
         );
+        assert!(error.to_string().contains("No such file"), "{error}");
+        assert!(std::error::Error::source(&error).is_none());
     }
 }
