@@ -67,15 +67,58 @@ impl fmt::Debug for Registry {
     }
 }
 
+const DENIAL_WORDS: [&str; 4] = ["denied", "forbidden", "unauthenticated", "unauthorized"];
+const DENIAL_PHRASES: [&str; 6] = [
+    "authentication required",
+    "authorization failed",
+    "basic auth credentials",
+    "invalid username",
+    "not authorized",
+    "or password",
+];
+
 /// Returns whether an error of a registry or the Engine reports a missing or wrong credential.
 pub fn demands_login(message: &str) -> bool {
     let message = message.to_lowercase();
-    ["denied", "forbidden", "auth", "password"]
-        .iter()
-        .any(|word| message.contains(word))
+    // Only whole words count, because the message also has the names of hosts and images, such as `auth.docker.io`.
+    let mut words = message
+        .split_whitespace()
+        .map(|word| word.trim_matches(|letter: char| letter.is_ascii_punctuation()));
+    // Docker Hub's rate limit recommends a login, but does not reject the credential.
+    !message.contains("rate limit")
+        && (words.any(|word| DENIAL_WORDS.contains(&word))
+            || DENIAL_PHRASES.iter().any(|phrase| message.contains(phrase)))
 }
 
 /// Returns whether a registry's error might not occur with another credential. Some hide private images as missing.
 pub fn is_denial(message: &str) -> bool {
     demands_login(message) || message.to_lowercase().contains("not found")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::demands_login;
+
+    #[test]
+    fn only_a_rejected_credential_demands_a_login() {
+        for message in [
+            "pull access denied for web, repository does not exist or may require 'docker login'",
+            "Head \"https://r.example/v2/web/manifests/1\": unauthorized: incorrect username or password",
+            "Head \"https://r.example/v2/web/manifests/1\": no basic auth credentials",
+            "failed to authorize: failed to fetch oauth token: unexpected status: 401 Unauthorized",
+            "error from registry: authentication required",
+            "denied: Your authorization token has expired",
+        ] {
+            assert!(demands_login(message), "{message}");
+        }
+        for message in [
+            "tls: failed to verify certificate: x509: certificate signed by unknown authority",
+            "failed to authorize: Get \"https://auth.docker.io/token\": dial tcp: i/o timeout",
+            "toomanyrequests: You have reached your unauthenticated pull rate limit",
+            "manifest for authelia/authelia:9 is unknown",
+            "no matching manifest for linux/arm64 in 1password/connect-api:1",
+        ] {
+            assert!(!demands_login(message), "{message}");
+        }
+    }
 }
