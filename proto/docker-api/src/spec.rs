@@ -143,6 +143,24 @@ mod tests {
     }
 
     #[test]
+    fn nameserver_that_is_no_address_is_neither_accepted_nor_listed() {
+        let spec = |server: &str| {
+            let container = json!({"Image": "web:1", "DNSConfig": {"Nameservers": [server]}});
+            json!({"Name": "web", "TaskTemplate": {"ContainerSpec": container}}).to_string()
+        };
+        assert!(from_json(spec("dns.example").as_bytes(), None).is_err());
+        let valid = from_json(spec("192.0.2.1").as_bytes(), None).unwrap().spec;
+        let mut stored = valid.clone();
+        stored
+            .template
+            .container
+            .dns
+            .nameservers
+            .push("dns.example".to_owned());
+        assert_eq!(to_json(&stored), to_json(&valid));
+    }
+
+    #[test]
     fn secret_in_a_variable_survives_a_change_of_the_mounted_ones() {
         let spec = |secrets: &[&str]| {
             let secrets = Vec::from_iter(

@@ -2,6 +2,8 @@
 //!
 //! Only values that have no counterpart in Shoal are rejected here. The gRPC handlers validate the result.
 
+use std::net::IpAddr;
+
 use shoal_proto::object::service::{
     EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, Platform, Protocol, RestartCondition,
     RestartPolicy, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork, TaskTemplate,
@@ -255,6 +257,15 @@ fn container_spec(json: model::ContainerSpec) -> ApiResult<ContainerSpec> {
     }
     let (image, image_digest) = split_image(&json.image);
     let dns = json.dns.unwrap_or_default();
+    if let Some(server) = dns
+        .nameservers
+        .iter()
+        .find(|server| server.parse::<IpAddr>().is_err())
+    {
+        return Err(ApiError::bad_request(format!(
+            "DNSConfig.Nameservers has {server:?}: use an IP address"
+        )));
+    }
     // The manager finds secrets and configs by name, and pins their current version.
     let secrets = json
         .secrets

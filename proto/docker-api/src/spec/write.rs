@@ -1,5 +1,7 @@
 //! Converts a service spec to Docker's form. Settings that Swarm lacks are omitted.
 
+use std::net::IpAddr;
+
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::service::{
     HostPort, IngressPort, NetworkTarget, Placement, RestartPolicy, SchedulingMode, ServiceSettings,
@@ -215,6 +217,7 @@ pub(super) fn container_spec(container: &ContainerSpec) -> model::ContainerSpec 
         hard: Some(ulimit.hard),
         soft: Some(ulimit.soft),
     });
+    let nameservers = container.dns.nameservers.iter();
     model::ContainerSpec {
         image: image(container),
         labels: container.labels.clone(),
@@ -236,7 +239,11 @@ pub(super) fn container_spec(container: &ContainerSpec) -> model::ContainerSpec 
         health: container.health.as_ref().map(health_check),
         hosts: container.hosts.clone(),
         dns: unless_zero(model::DnsConfig {
-            nameservers: container.dns.nameservers.clone(),
+            // docker 29 decodes these as addresses, so any other text would fail its listing of all services.
+            nameservers: nameservers
+                .filter(|server| server.parse::<IpAddr>().is_ok())
+                .cloned()
+                .collect(),
             search: container.dns.search.clone(),
             options: container.dns.options.clone(),
         }),
