@@ -14,7 +14,7 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use shoal_proto::digest::Digest;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
-use tar::{EntryType, Header};
+use tar::{EntryType, Header, PaxExtensions};
 use tonic::Status;
 
 use crate::rpc::ResponseStream;
@@ -23,6 +23,7 @@ use crate::rpc::ResponseStream;
 const BLOCK_BYTES: usize = 512;
 const MANIFEST: &str = "manifest.json";
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
+const PAX_BYTES_MAX: u64 = 1 << 16;
 const FILES_MAX: usize = 10_000;
 
 /// The reason why an archive is invalid.
@@ -78,6 +79,7 @@ enum Destination {
     Discard,
     Output,
     Manifest,
+    Pax,
 }
 
 /// A streaming tar filter. A tar file is a series of entries, each a header block followed by its padded
@@ -91,6 +93,8 @@ struct Rewriter {
     destination: Destination,
     /// The content of the archive's own `manifest.json`, with its padding.
     manifest: Vec<u8>,
+    /// The PAX records that describe the next entry. They have its size if that is 8 GiB or more.
+    pax: Vec<u8>,
     /// The check of the current entry, if its name is its digest.
     checksum: Option<Checksum>,
     /// The paths in the output.
@@ -141,6 +145,7 @@ impl Rewriter {
                 (0, _) => ((BLOCK_BYTES - self.header.len()) as u64, Some(&mut self.header)),
                 (remaining, Destination::Output) => (remaining, Some(&mut output)),
                 (remaining, Destination::Manifest) => (remaining, Some(&mut self.manifest)),
+                (remaining, Destination::Pax) => (remaining, Some(&mut self.pax)),
                 (remaining, Destination::Discard) => (remaining, None),
             };
             let (consumed, rest) = input.split_at(needed_bytes.min(input.len() as u64) as usize);
@@ -170,7 +175,7 @@ impl Rewriter {
             return Ok(());
         }
         let path = String::from_utf8_lossy(&header.path_bytes()).into_owned();
-        let size = header.entry_size()?;
+        let size = pax_size(&std::mem::take(&mut self.pax)).map_or_else(|| header.entry_size(), Ok)?;
         self.remaining = size
             .checked_next_multiple_of(BLOCK_BYTES as u64)
             .ok_or(std::io::Error::from(std::io::ErrorKind::FileTooLarge))?;
@@ -183,6 +188,7 @@ impl Rewriter {
                 self.manifest.clear();
                 self.destination = Destination::Manifest;
             }
+            (EntryType::XHeader, _) if size <= PAX_BYTES_MAX => self.destination = Destination::Pax,
             (EntryType::Regular, _) if is_content(&path) => {
                 output.extend(new_header(&path, size, None)?.as_bytes());
                 self.destination = Destination::Output;
@@ -224,6 +230,16 @@ impl Rewriter {
         output.resize(output.len().next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES, 0);
         Ok(output)
     }
+}
+
+fn pax_size(records: &[u8]) -> Option<u64> {
+    let mut records = PaxExtensions::new(records).map_while(Result::ok);
+    records
+        .find(|record| record.key() == Ok("size"))?
+        .value()
+        .ok()?
+        .parse()
+        .ok()
 }
 
 /// Returns whether `path` is that of a layer or a configuration. Those are named by a SHA-256 digest.
@@ -324,6 +340,24 @@ mod tests {
                 (repeated, String::new())
             ]
         );
+    }
+
+    #[tokio::test]
+    async fn size_in_a_pax_record_overrides_the_header() {
+        let content = "x".repeat(1_000);
+        let blob = blob_path(&content);
+        let mut builder = tar::Builder::new(Vec::new());
+        builder
+            .append_pax_extensions([("size", b"1000".as_slice())])
+            .unwrap();
+        builder
+            .append(&new_header(&blob, 0, None).unwrap(), content.as_bytes())
+            .unwrap();
+        let manifest = format!(r#"[{{"Config":"{blob}","Layers":[]}}]"#);
+        let header = new_header("manifest.json", manifest.len() as u64, None).unwrap();
+        builder.append(&header, manifest.as_bytes()).unwrap();
+        let output = rewrite(&builder.into_inner().unwrap()).await.unwrap();
+        assert_eq!(output[0], (blob, content));
     }
 
     #[tokio::test]
