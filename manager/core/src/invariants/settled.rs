@@ -148,8 +148,17 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
             .filter(|task| may_return(state, task));
         let mut tasks = state.tasks_of_slot(service, slot);
         let failed = (state.slot(service, slot)).filter(|it| it.attempts_total > 0 || it.crashes.is_some());
+        let newest = state.tasks_of_slot(service, slot).max_by_key(|task| task.id);
         let is_at_rest = tasks.any(|task| {
-            accepts_connections(task) && failed.is_none_or(|it| it.revision != task.plan.revision)
+            // An update has completed although it failed in this slot.
+            let is_left_behind = newest.zip(state.service(service)).is_some_and(|(newest, it)| {
+                newest.plan.revision == it.revision
+                    && task.plan.revision != it.revision
+                    && newest.status.state.is_terminal()
+            });
+            accepts_connections(task)
+                && !is_left_behind
+                && failed.is_none_or(|it| it.revision != task.plan.revision)
         }) && (state.service(service))
             .is_none_or(|it| rollout_state(it) == RolloutState::Completed);
         let allowed = if is_at_rest {
