@@ -313,6 +313,7 @@ impl RebalanceSearch {
 
 /// The movable tasks of one service.
 struct MovableTasks<'a> {
+    state: &'a State,
     service: &'a Arc<Service>,
     /// The requirements, with the `apart_from` preferences as rules.
     request: PlacementRequest<'a>,
@@ -351,6 +352,7 @@ impl<'a> MovableTasks<'a> {
         }
         let preferences = service_ctx.desired.template.placement.spread.iter();
         (!movable.is_empty()).then(|| Self {
+            state,
             service,
             request,
             excluded: BTreeSet::new(),
@@ -421,7 +423,7 @@ impl<'a> MovableTasks<'a> {
             });
         }
         // Failures count against a destination, but are no reason to move a running task.
-        let failures = to.failure_penalty(self.service.id, self.digest, self.now);
+        let failures = to.failure_penalty(self.state, self.service.id, self.digest, self.now);
         gain.push(-i64::try_from(failures).unwrap_or(i64::MAX));
         gain.push(improvement(
             from.replicas(self.service.id),

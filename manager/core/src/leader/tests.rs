@@ -55,7 +55,7 @@ fn summarize_nodes(nodes: &NodeCache, service: ServiceId, fixture: &Fixture) -> 
         node: view.id(),
         total_replicas: view.total_replicas(),
         service_replicas: view.replicas(service),
-        failure_penalty: view.failure_penalty(service, digest, fixture.now),
+        failure_penalty: view.failure_penalty(&fixture.state, service, digest, fixture.now),
         free: view.free(None),
     });
     summaries.collect()

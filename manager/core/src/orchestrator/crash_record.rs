@@ -6,10 +6,10 @@ use shoal_proto::object::service::{CrashRecord, Service, Slot};
 use shoal_proto::object::task::Task;
 
 use super::crash_loop::{STABLE_RUN_MS, is_short_crash, outlasting_ms, run_ms};
-use super::probation::{has_crashed, is_good};
+use super::probation::is_good;
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::{has_started, is_unfinished, lost_since};
+use crate::state::predicates::{has_crashed, has_started, is_unfinished, lost_since};
 
 /// The number of templates that a slot remembers.
 const RECORDS_MAX: usize = 8;

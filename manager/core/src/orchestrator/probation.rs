@@ -6,14 +6,14 @@
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::service::Service;
-use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::task::Task;
 
 use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
 use super::crash_record;
 use super::presence::Presence;
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::{is_serving, is_unfinished, policy_of};
+use crate::state::predicates::{has_crashed, is_serving, policy_of};
 
 /// The longest probation, unless the monitor period is longer.
 const PERIOD_MAX_MS: u64 = 600_000;
@@ -53,11 +53,6 @@ fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Opti
         let slot = state.slot(service.id, task.plan.slot)?;
         (slot.revision == task.plan.revision && slot.crashes.is_some()).then_some(STABLE_RUN_MS)
     })
-}
-
-/// Returns whether a task has ended with an error of its own.
-pub(crate) fn has_crashed(task: &Task) -> bool {
-    !is_unfinished(task) && task.status.fault == Fault::Own && task.status.state >= TaskState::Failed
 }
 
 /// Returns whether a revision has the template of the service's good revision.

@@ -24,8 +24,8 @@ use shoal_proto::spec::dependency::{Condition, Dependency};
 
 use super::context::ServiceContext;
 use super::crash_loop::run_ms;
-use super::probation::has_crashed;
 use crate::state::State;
+use crate::state::predicates::has_crashed;
 
 /// The longest run of a service that completes without a restart policy.
 const FIRST_RUN_MAX_MS: u64 = 300_000;

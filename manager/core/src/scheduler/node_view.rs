@@ -20,6 +20,7 @@ use shoal_proto::time::Timestamp;
 
 use super::claims::{ClaimKind, SlotClaim};
 use super::generic::{self, Inventory};
+use super::rejections::is_among_last_failures;
 use crate::state::State;
 use crate::vec_map::VecMap;
 
@@ -78,8 +79,8 @@ pub struct NodeView {
     shared: BTreeMap<TaskId, SharedReservation>,
     active_total: u32,
     active_by_service: VecMap<ServiceId, u32>,
-    /// The times of task failures, by service and template digest.
-    failures: BTreeMap<(ServiceId, Digest), Vec<Timestamp>>,
+    /// The failed tasks and the times of their failures, by service and template digest.
+    failures: BTreeMap<(ServiceId, Digest), Vec<(Timestamp, TaskId)>>,
     /// Has entries only for tasks with host ports.
     ports: BTreeMap<TaskId, BTreeSet<HostPort>>,
     /// Has entries only for tasks with generic resources.
@@ -149,7 +150,10 @@ impl NodeView {
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
         if failed && task.status.fault == Fault::Own {
             let key = (task.plan.service, revision.digest);
-            self.failures.entry(key).or_default().push(task.status.since);
+            self.failures
+                .entry(key)
+                .or_default()
+                .push((task.status.since, task.id));
         }
     }
 
@@ -456,13 +460,20 @@ impl NodeView {
 
     /// Returns the number of recent failures of this service and template on the node, or zero if it is below
     /// the threshold.
-    pub fn failure_penalty(&self, service: ServiceId, digest: Digest, now: Timestamp) -> usize {
-        let recent = self.failures.get(&(service, digest)).map_or(0, |times| {
-            times
-                .iter()
-                .filter(|time| now.ms_since(**time) < FAILURE_WINDOW_MS)
-                .count()
-        });
+    pub fn failure_penalty(
+        &self,
+        state: &State,
+        service: ServiceId,
+        digest: Digest,
+        now: Timestamp,
+    ) -> usize {
+        let failures = self.failures.get(&(service, digest)).into_iter().flatten();
+        let in_window = failures.filter(|(time, _)| now.ms_since(*time) < FAILURE_WINDOW_MS);
+        if in_window.clone().count() < FAILURE_THRESHOLD {
+            return 0;
+        }
+        let tasks = in_window.filter_map(|(_, id)| state.task(*id));
+        let recent = tasks.filter(|task| is_among_last_failures(state, task)).count();
         if recent >= FAILURE_THRESHOLD { recent } else { 0 }
     }
 }

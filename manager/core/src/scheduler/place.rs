@@ -92,7 +92,7 @@ struct PlacementBatch<'r, 'd> {
     /// Built for the first task of a forced update.
     crowding: Option<Crowding>,
     replacements: PendingReplacements,
-    subject: SpreadSubject,
+    subject: SpreadSubject<'d>,
     /// The request's suitability cache, taken from `nodes` on first use.
     suitability: Option<(usize, SuitabilityCache)>,
     /// Number of nodes that index searches have rejected in this batch.
@@ -109,6 +109,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         replacements: PendingReplacements,
     ) -> Self {
         let subject = SpreadSubject {
+            state: draft.state,
             service: request.service,
             digest: request.digest,
             now: draft.now,

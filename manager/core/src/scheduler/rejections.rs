@@ -10,7 +10,7 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::task::Task;
 
 use crate::state::State;
-use crate::state::predicates::could_not_start;
+use crate::state::predicates::{could_not_start, has_crashed};
 
 /// The number of rejections after which a slot visits the nodes in order.
 pub(crate) const REJECTIONS_MAX: usize = 5;
@@ -34,4 +34,15 @@ pub(super) fn rejecting_nodes(state: &State, task: &Task) -> Vec<NodeId> {
     let mut rejected: Vec<_> = tries().filter(is_recent).collect();
     rejected.sort_by_key(|other| (other.status.since, other.id));
     rejected.iter().filter_map(|other| other.plan.node).collect()
+}
+
+/// Returns whether a failed task is one of the last few failures of its slot's newest revision. The reaper keeps those
+/// whatever the history limit is.
+pub(super) fn is_among_last_failures(state: &State, task: &Task) -> bool {
+    let later = || {
+        let tasks = state.tasks_of_slot(task.plan.service, task.plan.slot);
+        tasks.filter(|other| other.id > task.id)
+    };
+    later().all(|other| other.plan.revision == task.plan.revision)
+        && later().filter(|other| has_crashed(other)).count() < REJECTIONS_MAX
 }

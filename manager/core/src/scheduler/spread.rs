@@ -12,10 +12,12 @@ use shoal_proto::time::Timestamp;
 
 use super::node_view::NodeView;
 use super::replacements::PendingReplacements;
+use crate::state::State;
 
 /// The service and template for which nodes are ranked.
 #[derive(Debug, Clone, Copy)]
-pub struct SpreadSubject {
+pub struct SpreadSubject<'a> {
+    pub state: &'a State,
     /// The service being placed.
     pub service: ServiceId,
     /// Digest of the template. Failures of other templates are ignored.
@@ -24,7 +26,7 @@ pub struct SpreadSubject {
     pub now: Timestamp,
 }
 
-impl SpreadSubject {
+impl SpreadSubject<'_> {
     /// Returns whether the node has no replica of the service and no failure penalty.
     pub fn is_unused_node(&self, view: &NodeView) -> bool {
         view.replicas(self.service) == 0 && self.is_reliable(view)
@@ -32,7 +34,7 @@ impl SpreadSubject {
 
     /// Returns whether the node has no failure penalty.
     pub fn is_reliable(&self, view: &NodeView) -> bool {
-        view.failure_penalty(self.service, self.digest, self.now) == 0
+        view.failure_penalty(self.state, self.service, self.digest, self.now) == 0
     }
 }
 
@@ -68,7 +70,7 @@ impl SpreadTree {
     /// spread.
     pub fn new<'v>(
         preferences: &[String],
-        subject: SpreadSubject,
+        subject: SpreadSubject<'_>,
         views: impl Iterator<Item = &'v NodeView>,
         replacements: &PendingReplacements,
     ) -> Self {
@@ -97,10 +99,15 @@ impl SpreadTree {
 }
 
 impl NodeRank {
-    fn new(subject: SpreadSubject, view: &NodeView, replacements: &PendingReplacements) -> Self {
+    fn new(subject: SpreadSubject<'_>, view: &NodeView, replacements: &PendingReplacements) -> Self {
         let outgoing = replacements.outgoing(view.id());
         Self {
-            failure_penalty: view.failure_penalty(subject.service, subject.digest, subject.now),
+            failure_penalty: view.failure_penalty(
+                subject.state,
+                subject.service,
+                subject.digest,
+                subject.now,
+            ),
             replicas: view.replicas(subject.service).saturating_sub(outgoing),
             total_replicas: view.total_replicas(),
             outgoing: Reverse(outgoing),

@@ -56,6 +56,11 @@ pub fn is_starting(task: &Task) -> bool {
     is_unfinished(task) && task.status.running_since.is_none()
 }
 
+/// Returns whether a task has ended with an error of its own.
+pub fn has_crashed(task: &Task) -> bool {
+    !is_unfinished(task) && task.status.fault == Fault::Own && task.status.state >= TaskState::Failed
+}
+
 /// Returns whether the task ended before its process existed, because the pull, the creation or the start failed.
 pub fn could_not_start(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Rejected | TaskState::Failed)

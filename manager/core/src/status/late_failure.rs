@@ -14,8 +14,7 @@ use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use super::StatusEvaluator;
 use super::crash::{LOOP_RECOVERY_MIN_MS, was_killed};
 use crate::orchestrator::crash_loop::{outlasting_ms, run_ms};
-use crate::orchestrator::probation::has_crashed;
-use crate::state::predicates::has_started;
+use crate::state::predicates::{has_crashed, has_started};
 
 /// The longest time without a crash after which the update is still the suspect. It exceeds the longest backoff.
 const QUIET_MAX_MS: u64 = 15 * 60_000;

@@ -156,19 +156,12 @@ fn failover_at_any_step_gives_the_same_outcome() {
     assert!(step_count > 2_000, "the scripts have only {step_count} steps");
 }
 
-/// Scripts in which the scheduler ranks a node last for its recent failures. As in Swarm, it counts those in the history.
-const RANKING_SCRIPTS: [&str; 3] = [
-    "budget_late_crash.script",
-    "budget_retry_exhausted.script",
-    "failing_node.script",
-];
-
 /// Runs each script without a task history and with a complete one. The leader must decide the same in both.
 #[test]
 fn decisions_do_not_depend_on_the_task_history() {
     let mut failures = Vec::new();
     for path in scripts() {
-        if (LARGE_SCRIPTS.iter().chain(&RANKING_SCRIPTS)).any(|name| path.ends_with(name)) {
+        if LARGE_SCRIPTS.iter().any(|name| path.ends_with(name)) {
             continue;
         }
         let text = std::fs::read_to_string(&path).expect("a script");

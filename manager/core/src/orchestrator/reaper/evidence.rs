@@ -19,9 +19,8 @@ use shoal_proto::object::update::RolloutState;
 
 use crate::draft::Draft;
 use crate::orchestrator::job::is_completion_record;
-use crate::orchestrator::probation::has_crashed;
 use crate::scheduler::rejections::REJECTIONS_MAX;
-use crate::state::predicates::{has_started, rollout_state};
+use crate::state::predicates::{has_crashed, has_started, rollout_state};
 
 /// Returns the evidence among the tasks of a desired slot, which must be sorted oldest first.
 pub(super) fn among(draft: &Draft<'_>, tasks: &[&Arc<Task>]) -> Vec<TaskId> {
@@ -56,9 +55,10 @@ pub(super) fn among(draft: &Draft<'_>, tasks: &[&Arc<Task>]) -> Vec<TaskId> {
 /// Returns whether a slot runs or has completed, outside a rollout, and none of its revision's tasks has failed.
 fn is_at_rest(draft: &Draft<'_>, tasks: &[&Task]) -> bool {
     let state = draft.state;
-    let Some(plan) = tasks.last().map(|task| &task.plan) else {
+    let Some(newest) = tasks.last() else {
         return true;
     };
+    let plan = &newest.plan;
     let slot = draft.slot(plan.service, plan.slot);
     let failed = slot.filter(|slot| slot.attempts_total > 0 || slot.crashes.is_some());
     let is_sound = |task: &&Task| {
@@ -67,6 +67,12 @@ fn is_at_rest(draft: &Draft<'_>, tasks: &[&Task]) -> bool {
             && failed.is_none_or(|slot| slot.revision != task.plan.revision)
     };
     let service = state.service(plan.service);
-    let is_updating = service.is_some_and(|service| rollout_state(service) != RolloutState::Completed);
+    // An update may complete although the slot's new task has failed, and may then be retried.
+    let is_updating = service.is_some_and(|service| {
+        let is_outdated = |task: &&Task| is_sound(task) && task.plan.revision != service.revision;
+        let is_left_behind =
+            has_crashed(newest) && plan.revision == service.revision && tasks.iter().any(is_outdated);
+        is_left_behind || rollout_state(service) != RolloutState::Completed
+    });
     tasks.iter().any(|task| is_completion_record(state, task)) || (tasks.iter().any(is_sound) && !is_updating)
 }

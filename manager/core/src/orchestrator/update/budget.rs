@@ -27,9 +27,9 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::crash_loop::CRASH_LOOP_THRESHOLD;
 use crate::orchestrator::crash_record;
 use crate::orchestrator::presence::Presence;
-use crate::orchestrator::probation::{self, has_crashed};
+use crate::orchestrator::probation;
 use crate::orchestrator::slot::{SlotMap, SlotTasks};
-use crate::state::predicates::{is_between_runs, is_running, is_serving, is_starting};
+use crate::state::predicates::{has_crashed, is_between_runs, is_running, is_serving, is_starting};
 use crate::text;
 
 /// 100% in parts per million, the unit of `max_failure_ratio_ppm`.

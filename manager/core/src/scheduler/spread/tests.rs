@@ -57,7 +57,7 @@ proptest! {
         }
         let preferences = ["node.labels.zone".to_owned(), "node.labels.rack".to_owned()];
         let views = NodeCache::new(&fixture.state);
-        let subject = SpreadSubject { service: service.id, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
+        let subject = SpreadSubject { state: &fixture.state, service: service.id, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
         let mut tree = SpreadTree::new(&preferences[..levels], subject, views.iter(), &PendingReplacements::default());
         prop_assert_eq!(u64::from(replicas_below(&tree.root)), tasks);
         for placed in 0..placements as u64 {
@@ -101,7 +101,7 @@ proptest! {
         }
         let tasks: Vec<TaskId> = (1..=tasks).map(|slot| fixture.task(web, slot, None, TaskState::New)).collect();
         let mut views = NodeCache::new(&fixture.state);
-        let subject = SpreadSubject { service: web.id, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
+        let subject = SpreadSubject { state: &fixture.state, service: web.id, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
         // Compute the expected nodes with the tree alone.
         let mut tree = SpreadTree::new(&[], subject, views.iter(), &PendingReplacements::default());
         let mut fits = |node: NodeId| {
