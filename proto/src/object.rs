@@ -21,6 +21,7 @@ pub mod cluster;
 pub mod config;
 pub mod container_id;
 pub mod content;
+pub mod convergence;
 pub mod data;
 pub mod grant;
 pub mod health;

@@ -14,13 +14,13 @@ use shoal_client::session::Session;
 use shoal_client::view::task::error_text;
 use shoal_client::view::{ListItem, ports, time_ago};
 use shoal_proto::id::ServiceId;
+use shoal_proto::object::convergence::ObservedTask as _;
 use shoal_proto::object::reason::short_id;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{DesiredState, TaskState};
 use shoal_terminal::render::listing::Listing;
 use shoal_terminal::render::output::ListArgs;
-use shoal_terminal::wait::progress::final_stop_reason;
 use shoal_text::words::{count_of, natural_cmp, short_digests, truncate};
 
 /// Help text that lists the `--filter` keys for tasks.
@@ -146,7 +146,7 @@ pub(super) async fn read_tasks(
         let is_unreplaced = row.task.status.state != TaskState::Complete
             && row.role != TaskRole::Retired
             && plan.desired != DesiredState::Remove
-            && (plan.desired.wants_to_run() || final_stop_reason(&row).is_some());
+            && (plan.desired.wants_to_run() || row.final_stop_reason().is_some());
         // Replicas sort by slot number, and global tasks by node name.
         let (number, node) = match row.task.plan.slot {
             SlotKey::Number(number) => (number, String::new()),

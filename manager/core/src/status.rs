@@ -23,6 +23,7 @@ mod host;
 mod job;
 mod late_failure;
 mod notifier;
+mod progress;
 mod rollout;
 mod route;
 mod service;
@@ -38,6 +39,7 @@ use shoal_proto::time::Timestamp;
 
 pub use self::cluster::{ClusterHealth, ManagerReport, Quorum};
 pub use self::host::wrong_clock_reason;
+pub use self::progress::{Takeover, TakeoverWait};
 pub(crate) use self::route::{CERTIFICATE_REMEDY, NO_INGRESS_NODE};
 pub use self::service::ServiceStatus;
 use crate::seen::Seen;

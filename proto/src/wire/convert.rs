@@ -17,6 +17,7 @@ mod cluster;
 mod command;
 mod container;
 mod content;
+mod convergence;
 mod data;
 mod engine;
 mod field;

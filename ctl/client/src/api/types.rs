@@ -7,6 +7,7 @@ use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::object::Meta;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::content::{Content, ContentVersion};
+use shoal_proto::object::convergence::{ObservedTask, ServiceProgress};
 use shoal_proto::object::health::{Health, Problem, ServiceHealth};
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
@@ -124,6 +125,8 @@ pub struct ServiceRow {
     pub monitor_left_ms: Option<u64>,
     /// Whether a promoted release has too few standby tasks to switch back to.
     pub lacks_standby: bool,
+    /// Absent for a job, during an unpromoted release, and with managers of the previous release.
+    pub progress: Option<ServiceProgress>,
 }
 
 /// A service with its desired and previous revisions.
@@ -158,6 +161,10 @@ pub struct TaskRow {
     pub unknown_since: Option<Timestamp>,
     /// The reason and the remedy, if the task is the only writer of shared storage and its node is down.
     pub writer_wait: Option<String>,
+    /// The id of an older task of the slot that is still alive, and from which this one takes over.
+    pub takes_over_from: Option<String>,
+    /// What the task waits for in that takeover.
+    pub takeover_wait: Option<String>,
     /// The startup step that the agent last reported. It is not stored in the cluster state.
     pub progress: String,
     /// The host ports of the task's template.
@@ -186,6 +193,24 @@ impl ServiceDetail {
         let mut spec = self.spec();
         spec.template.force_update += 1;
         spec
+    }
+}
+
+impl ObservedTask for TaskRow {
+    fn task(&self) -> &Task {
+        &self.task
+    }
+
+    fn role(&self) -> TaskRole {
+        self.role
+    }
+
+    fn is_up_to_date(&self) -> bool {
+        self.up_to_date
+    }
+
+    fn is_status_known(&self) -> bool {
+        self.unknown_since.is_none()
     }
 }
 
@@ -368,6 +393,7 @@ pub(super) fn service_row(row: wire::ServiceRow) -> anyhow::Result<ServiceRow> {
         release_left_ms: row.release_left_ms,
         monitor_left_ms: row.monitor_left_ms,
         lacks_standby: row.lacks_standby,
+        progress: row.progress.map(decode).transpose()?,
     })
 }
 
@@ -383,6 +409,8 @@ pub(super) fn task_row(row: wire::TaskRow) -> anyhow::Result<TaskRow> {
         unacked_nodes: row.unheard_names,
         unknown_since: row.unknown_since_ms.map(Timestamp::from_ms),
         writer_wait: Some(row.writer_wait).filter(|wait| !wait.is_empty()),
+        takes_over_from: Some(row.takes_over_from).filter(|id| !id.is_empty()),
+        takeover_wait: Some(row.takeover_wait).filter(|wait| !wait.is_empty()),
         progress: row.progress,
         host_ports: decode_all(row.host_ports)?,
     })

@@ -1,5 +1,5 @@
-//! Computes the progress of a service, a service removal or a node drain from the managers' service and task
-//! listings. Does no I/O.
+//! Prepares the progress of a service, a service removal or a node drain for display, from the managers' service and
+//! task listings. The managers decide whether a service has converged, and what its tasks wait for. Does no I/O.
 //!
 //! Progress is counted in slots. A slot is one replica of a service, such as `web.2`, and is filled by one
 //! task after another. A task's `plan` holds the managers' decisions about it, and its `status` the observed
@@ -13,6 +13,7 @@ mod changing;
 mod drain;
 mod health;
 mod job;
+mod previous_release;
 mod release;
 mod text;
 mod writer;
@@ -21,10 +22,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_client::api::{ServiceRow, TaskRow};
 use shoal_client::view::task::note;
+use shoal_proto::object::convergence::{
+    Convergence, ObservedTask as _, ServiceProgress, newest_per_slot, per_slot,
+};
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::release::{CHECK_SLOT, TaskRole};
 use shoal_proto::object::service::SlotKey;
-use shoal_proto::object::task::{DesiredState, TaskState, awaits_next_run};
+use shoal_proto::object::task::{DesiredState, TaskState};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_text::escape;
 use shoal_text::words::text_or_empty;
@@ -201,33 +204,22 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
 /// Computes the progress of a service that is neither a job nor in an unpromoted release.
 fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let failed = release::failed_check(row, tasks).or_else(|| relevant_failure(row, tasks));
-    // Ignore the tasks that run a release's check, and the old tasks of a promoted release, which keep
-    // running after the update is complete.
-    let is_replica = |row: &&TaskRow| row.role != TaskRole::Standby && row.task.plan.slot != CHECK_SLOT;
-    let tasks: &[TaskRow] = &Vec::from_iter(tasks.iter().filter(is_replica).cloned());
-    let newest = newest_per_slot(tasks);
-    let is_ready = |t: &&TaskRow| t.up_to_date && (is_settled(t) || is_between_runs(t, tasks));
-    let ready = newest.values().copied().filter(is_ready).count();
-    // The managers decide which slots are healthy. The tasks are a separate read, so both must agree.
-    let done = row.status.updated.min(ready as u64);
-    let state = state(row, tasks, &newest, done);
+    let tasks: &[TaskRow] = &Vec::from_iter(tasks.iter().filter(|row| row.is_replica()).cloned());
+    let progress = row
+        .progress
+        .unwrap_or_else(|| previous_release::progress(row, tasks));
+    let state = describe_state(row, progress, tasks);
     // Show the newest task of each slot, or its stopping task if the slot or a replica set is being removed.
     let mut shown = stopping(tasks);
-    shown.extend(&newest);
+    shown.extend(newest_per_slot(tasks));
     shown.extend(release::retiring(tasks));
     let slots = shown.values().map(|t| slot_status(t)).collect();
     let latest = row.service.rollout.as_ref();
     let rollout = latest.filter(|rollout| rollout.state != RolloutState::Completed);
-    // Outside a rollout, a slot also counts as running while a task waits there for its replacement.
-    let running = per_slot(tasks.iter().filter(is_ready), |row| row.task.id).len() as u64;
     Progress {
         id: row.service.id.to_string(),
         name: row.service.name.clone(),
-        done: if rollout.is_none() {
-            done.max(running.min(row.status.updated).min(row.desired))
-        } else {
-            done
-        },
+        done: progress.done_slots,
         total: row.desired,
         phase: match rollout.map(|rollout| rollout.direction) {
             None => Phase::Running,
@@ -271,7 +263,7 @@ fn stop_first_notice(row: &ServiceRow) -> Option<String> {
 /// Describes the first running task that the managers keep from being replaced.
 fn safety_wait(tasks: &[TaskRow]) -> Option<String> {
     let held = tasks.iter().find(|row| {
-        is_settled(row)
+        row.is_settled()
             && matches!(
                 row.task.plan.pending.as_deref(),
                 Some(Reason::StopWaits { .. } | Reason::MinAvailable { .. } | Reason::Other(_))
@@ -282,7 +274,7 @@ fn safety_wait(tasks: &[TaskRow]) -> Option<String> {
 
 fn down_nodes<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> BTreeSet<String> {
     tasks
-        .filter(|row| !is_status_known(row))
+        .filter(|row| !row.is_status_known())
         .map(|row| row.node.clone())
         .collect()
 }
@@ -376,10 +368,10 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
 /// Computes the progress of a service removal. Returns `None` once no task records remain.
 pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     // In each slot, prefer a task that may still have a container, and then the newest.
-    let task_by_slot = per_slot(tasks.iter().filter(|row| is_status_known(row)), |row| {
-        (is_alive(row), row.task.id)
+    let task_by_slot = per_slot(tasks.iter().filter(|row| row.is_status_known()), |row| {
+        (row.is_alive(), row.task.id)
     });
-    let remaining = task_by_slot.values().filter(|row| is_alive(row)).count() as u64;
+    let remaining = task_by_slot.values().filter(|row| row.is_alive()).count() as u64;
     let total = task_by_slot.len() as u64;
     // A task that never got a node has nothing to stop.
     let assigned = task_by_slot.values().filter(|row| row.task.plan.node.is_some());
@@ -397,168 +389,45 @@ pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     Some(changing::with_rows(writer::qualify(progress, tasks, true), tasks))
 }
 
-/// Returns true if the task is running as desired, or has completed and will not be restarted.
-fn is_settled(row: &TaskRow) -> bool {
-    match row.task.status.state {
-        TaskState::Running => row.task.plan.desired.wants_to_run() && is_status_known(row),
-        TaskState::Complete => final_stop_reason(row).is_some(),
-        _ => false,
-    }
-}
-
-/// Returns true if the task is only waiting out the restart delay after its predecessor completed
-/// successfully. A service that runs once a day then counts as converged.
-fn is_between_runs(row: &TaskRow, tasks: &[TaskRow]) -> bool {
-    let plan = &row.task.plan;
-    let replaced = plan.replaces().map(|(id, _)| id);
-    let mut others = tasks.iter().map(|other| &other.task);
-    is_delayed(row)
-        && plan.pending.is_none()
-        && awaits_next_run(&row.task, others.find(|other| Some(other.id) == replaced))
-}
-
-/// Returns true if the task is prepared, and must not start before its restart delay ends.
-fn is_delayed(row: &TaskRow) -> bool {
-    row.task.plan.desired == DesiredState::Ready && row.task.plan.start_after.is_some()
-}
-
-/// Returns the newest task of each slot, preferring tasks that should be running. After a failed
-/// `start-first` update, the old task keeps running although its replacement is newer.
-fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
-    let not_removed = tasks
-        .iter()
-        .filter(|t| t.task.plan.desired != DesiredState::Remove && t.role != TaskRole::Retired);
-    per_slot(not_removed, |row| {
-        (row.task.plan.desired.wants_to_run(), row.task.id)
-    })
-}
-
 /// Returns, for each slot, the newest task that is marked for removal but may still have a container.
 fn stopping(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
     let is_leaving =
-        |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && is_alive(t) && is_status_known(t);
+        |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && t.is_alive() && t.is_status_known();
     per_slot(tasks.iter().filter(is_leaving), |row| row.task.id)
 }
 
-/// Returns the highest-ranked task of each slot.
-pub(crate) fn per_slot<'a, R: Ord>(
-    tasks: impl Iterator<Item = &'a TaskRow>,
-    rank: impl Fn(&TaskRow) -> R,
-) -> BTreeMap<SlotKey, &'a TaskRow> {
-    let mut best: BTreeMap<SlotKey, &TaskRow> = BTreeMap::new();
-    for row in tasks {
-        let entry = best.entry(row.task.plan.slot).or_insert(row);
-        if rank(row) > rank(entry) {
-            *entry = row;
-        }
-    }
-    best
-}
-
-/// Computes the overall state of a service. `newest` has the newest task of each slot, and `done` counts the
-/// up-to-date slots.
-fn state(
-    row: &ServiceRow,
-    tasks: &[TaskRow],
-    newest: &BTreeMap<SlotKey, &TaskRow>,
-    done: u64,
-) -> ProgressState {
+/// Adds the names and reasons to the managers' verdict.
+fn describe_state(row: &ServiceRow, progress: ServiceProgress, tasks: &[TaskRow]) -> ProgressState {
     let service = &row.service;
-    let is_waiting = !service.waits_for.is_empty();
-    if is_waiting && !service.wants_no_replicas() {
-        let names: Vec<&str> = service
-            .waits_for
-            .iter()
-            .map(|dependency| dependency.service.as_str())
-            .collect();
-        return ProgressState::Blocked(format!("waiting for {}", names.join(", ")));
-    }
-    // A running or paused rollout determines the state by itself.
-    let mut rolled_back = None;
-    if let Some(rollout) = &service.rollout {
-        let reason_text = text_or_empty(rollout.reason.as_ref());
-        match (rollout.state, rollout.direction) {
-            (RolloutState::Running, _) if !is_waiting => return ProgressState::InProgress,
-            (RolloutState::Paused, _) if row.desired > 0 => return ProgressState::Paused(reason_text),
-            (RolloutState::Completed, RolloutDirection::Rollback) => rolled_back = Some(reason_text),
-            // A service scaled to zero needs no updated tasks, so a paused or waiting update does not block it.
-            (RolloutState::Running | RolloutState::Paused, _)
-            | (RolloutState::Completed, RolloutDirection::Update) => {}
-        }
-    }
-    // With enough slots done, only the monitor period and tasks that must still stop delay the result.
-    if done >= row.desired {
-        let desired_to_run = newest
-            .values()
-            .filter(|t| t.task.plan.desired.wants_to_run() && is_status_known(t));
-        // After a scale-down, surplus tasks are marked to stop only on the leader's next reconcile pass.
-        let has_surplus = desired_to_run.count() as u64 > row.desired;
-        let is_leaving =
-            |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date || t.role == TaskRole::Retired;
-        let has_leaving_tasks = tasks
-            .iter()
-            .any(|t| is_leaving(t) && is_alive(t) && is_status_known(t));
-        return if row.monitor_left_ms.is_some()
-            || is_unproven(row, newest)
-            || has_surplus
-            || has_leaving_tasks
-        {
-            ProgressState::InProgress
-        } else {
-            rolled_back.map_or(ProgressState::Converged, ProgressState::RolledBack)
-        };
-    }
-    // The service has failed once every slot is either done or has a task that will not be restarted.
-    let permanent_failures: Vec<&&TaskRow> = newest
-        .values()
-        .filter(|t| final_stop_reason(t).is_some() && !is_settled(t))
-        .collect();
-    match permanent_failures.first() {
-        Some(first) if done + permanent_failures.len() as u64 >= row.desired => {
-            let reason_text = text_or_empty(final_stop_reason(first));
-            let status = slot_status(first);
-            ProgressState::Failed(format!("{} {}; {reason_text}", status.slot, status.describe()))
-        }
-        _ => ProgressState::InProgress,
-    }
-}
-
-/// Returns true during the monitor period of a new service, or of one that starts from zero replicas. Managers of the
-/// previous release do not report that period, so the local clock times it.
-fn is_unproven(row: &ServiceRow, newest: &BTreeMap<SlotKey, &TaskRow>) -> bool {
-    let (service, tasks) = (&row.service, || newest.values().map(|row| &row.task));
-    let monitor_ms = service.settings.update.monitor_ms;
-    let follows_scale = service.settings_changed_at.get("replicas").is_some_and(|at| {
+    let reason = text_or_empty(
         service
             .rollout
             .as_ref()
-            .is_none_or(|rollout| rollout.started_at < *at)
-            && tasks().all(|task| task.meta.created_at >= *at)
-    });
-    let started_at = tasks().filter_map(|task| task.status.running_since).max();
-    let is_recent =
-        started_at.is_some_and(|at| at.as_ms().abs_diff(shoal_client::clock::now().as_ms()) < monitor_ms);
-    monitor_ms > 0
-        && row.desired > 0
-        && tasks().all(|task| task.status.state == TaskState::Running)
-        && (service.good_revision.is_none() || (follows_scale && is_recent))
-}
-
-/// Returns true if the task's container may still exist.
-fn is_alive(row: &TaskRow) -> bool {
-    row.task.plan.node.is_some() && !row.task.status.state.is_terminal()
-}
-
-/// Returns false while the task's node is down.
-const fn is_status_known(row: &TaskRow) -> bool {
-    row.unknown_since.is_none()
-}
-
-/// Returns the reason that a terminated task will not be replaced, if there is one.
-pub fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
-    let plan = &row.task.plan;
-    let reason = plan.stop_reason.as_deref().or(plan.pending.as_deref())?;
-    (row.task.status.state.is_terminal() && reason.is_final()).then_some(reason)
+            .and_then(|rollout| rollout.reason.as_ref()),
+    );
+    match progress.state {
+        Convergence::InProgress => ProgressState::InProgress,
+        Convergence::Converged => ProgressState::Converged,
+        Convergence::Paused => ProgressState::Paused(reason),
+        Convergence::RolledBack => ProgressState::RolledBack(reason),
+        Convergence::Blocked => {
+            let names = Vec::from_iter(
+                service
+                    .waits_for
+                    .iter()
+                    .map(|dependency| dependency.service.as_str()),
+            );
+            ProgressState::Blocked(format!("waiting for {}", names.join(", ")))
+        }
+        // The tasks are a later read. If the task is gone, the service has changed since the verdict.
+        Convergence::Failed => {
+            let failed = tasks.iter().find(|row| Some(row.task.id) == progress.failed_task);
+            failed.map_or(ProgressState::InProgress, |row| {
+                let (status, reason) = (slot_status(row), text_or_empty(row.final_stop_reason()));
+                ProgressState::Failed(format!("{} {}; {reason}", status.slot, status.describe()))
+            })
+        }
+    }
 }
 
 pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
@@ -573,9 +442,11 @@ pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
         slot,
         state: row.current_state(),
         is_stopping: !task.plan.desired.wants_to_run() && !task.status.state.is_terminal(),
-        is_stranded: !is_status_known(row) && task.plan.desired.wants_to_run() && task.plan.pending.is_some(),
+        is_stranded: !row.is_status_known()
+            && task.plan.desired.wants_to_run()
+            && task.plan.pending.is_some(),
         is_live: !note.is_empty() && note == row.progress,
-        is_delayed: is_delayed(row),
+        is_delayed: row.is_delayed(),
         note,
         task: task.id.to_string(),
     }

@@ -116,6 +116,7 @@ fn service_row(number: u128) -> ServiceRow {
         release_left_ms: None,
         monitor_left_ms: None,
         lacks_standby: false,
+        progress: None,
     }
 }
 
@@ -147,6 +148,8 @@ fn task_row(number: u128, node: u128) -> TaskRow {
         unacked_nodes: Vec::new(),
         unknown_since: None,
         writer_wait: None,
+        takes_over_from: None,
+        takeover_wait: None,
         progress: String::new(),
         host_ports: Vec::new(),
         role: Default::default(),

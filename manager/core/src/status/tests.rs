@@ -5,6 +5,7 @@
 
 use shoal_proto::id::{NodeId, ServiceId, SessionId, TaskId};
 use shoal_proto::ingress::{ClosedPort, IngressReport};
+use shoal_proto::object::convergence::Convergence;
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::node::{Node, NodeDescription, NodeRole, NodeStatus};
 use shoal_proto::object::reason::Reason;
@@ -15,7 +16,7 @@ use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
-use super::{ManagerReport, ServiceStatus, StatusEvaluator};
+use super::{ManagerReport, ServiceStatus, StatusEvaluator, Takeover, TakeoverWait};
 use crate::fixture::{Fixture, TestService, volume_mount};
 use crate::ids::IdSource;
 use crate::leader::Leader;
@@ -477,6 +478,47 @@ fn new_service_is_monitored_from_its_last_start_until_its_revision_is_good() {
         (it.settings.update.monitor_ms, it.good_revision) = (5_000, Some(web.revision));
     });
     assert_eq!(monitor_left_ms(&fixture, web.id), None);
+}
+
+#[test]
+fn service_converges_after_its_monitor_period_and_its_surplus_tasks() {
+    let mut fixture = Fixture::new();
+    let (node, web) = (fixture.node(), fixture.service("web", 1));
+    let progress = |fixture: &Fixture| {
+        let service = fixture.state.service(web.id).unwrap();
+        let progress =
+            StatusEvaluator::new(&fixture.state, fixture.now).progress(service, &status(fixture, web.id));
+        progress.map(|progress| (progress.state, progress.done_slots))
+    };
+    assert_eq!(progress(&fixture), Some((Convergence::InProgress, 0)));
+    start(&mut fixture, web, 1, node);
+    assert_eq!(progress(&fixture), Some((Convergence::InProgress, 1)));
+    fixture.edit_service(web.id, |it| it.good_revision = Some(web.revision));
+    assert_eq!(progress(&fixture), Some((Convergence::Converged, 1)));
+    start(&mut fixture, web, 2, node);
+    assert_eq!(progress(&fixture), Some((Convergence::InProgress, 1)));
+}
+
+#[test]
+fn takeover_lasts_until_the_old_task_has_stopped() {
+    let mut fixture = Fixture::new();
+    let (node, web) = (fixture.node(), fixture.service("web", 1));
+    let [old, new] = [(); 2].map(|()| fixture.task(web, 1, Some(node), TaskState::Running));
+    let assert_takeover = |fixture: &Fixture, task, expected| {
+        let takeover = Takeover::by(&fixture.state, fixture.state.task(task).unwrap());
+        let wait = takeover.map(|it| (it.old, it.wait.map(|wait| wait.to_string())));
+        assert_eq!(wait, expected);
+    };
+    assert_takeover(&fixture, old, None);
+    assert_takeover(&fixture, new, Some((old, None)));
+    fixture.edit_task(old, |task| task.plan.desired = DesiredState::Shutdown);
+    assert_takeover(
+        &fixture,
+        new,
+        Some((old, Some(TakeoverWait::Stopping.to_string()))),
+    );
+    fixture.edit_task(old, |task| task.status.state = TaskState::Shutdown);
+    assert_takeover(&fixture, new, None);
 }
 
 #[test]

@@ -118,6 +118,7 @@ fn row(view: &ReadView, service: &Arc<Service>, redacted: wire::Service) -> wire
         completed_tasks: status.completed,
         monitor_left_ms: view.status().monitor_left_ms(service, &status),
         lacks_standby: view.status().lacks_standby(service),
+        progress: view.status().progress(service, &status).as_ref().map(Into::into),
         status: Some(status.health.into()),
         release_left_ms: view.status().release_left_ms(service),
         image: container

@@ -11,6 +11,7 @@ use shoal_core::orchestrator::up_to_date::is_up_to_date;
 use shoal_core::orchestrator::writer;
 use shoal_core::state::predicates::lost_since;
 use shoal_core::state::{ObjectKey, State, fold_name};
+use shoal_core::status::Takeover;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{DesiredState, Task};
@@ -283,6 +284,8 @@ pub(super) fn derived_columns(state: &State, task: &Task, task_progress: &TaskPr
     let template = revision.map(|revision| &revision.template);
     let ports = template.map(|template| template.host_ports.iter().map(Into::into).collect());
     let node = task.plan.node.and_then(|id| state.node(id));
+    let takeover = Takeover::by(state, task);
+    let takeover_wait = takeover.as_ref().and_then(|takeover| takeover.wait.as_ref());
 
     wire::TaskRow {
         task: None,
@@ -305,6 +308,10 @@ pub(super) fn derived_columns(state: &State, task: &Task, task_progress: &TaskPr
         unheard_names: unacked_node_names(state, task),
         unknown_since_ms: lost_since(state, task).map(|since| since.as_ms()),
         writer_wait: writer::describe_lost(state, task).unwrap_or_default(),
+        takeover_wait: takeover_wait.map(ToString::to_string).unwrap_or_default(),
+        takes_over_from: takeover
+            .map(|takeover| takeover.old.to_string())
+            .unwrap_or_default(),
         of_job: service.is_some_and(|service| service.settings.mode.is_job()),
         role: service.map_or(0, |service| {
             wire::TaskRole::from(service.role_of(&task.plan)).into()

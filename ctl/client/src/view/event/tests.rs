@@ -40,6 +40,8 @@ fn task(state: TaskState) -> TaskRow {
         unacked_nodes: Vec::new(),
         unknown_since: None,
         writer_wait: None,
+        takes_over_from: None,
+        takeover_wait: None,
         progress: String::new(),
         host_ports: Vec::new(),
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_client::api::TaskRow;
+use shoal_proto::object::convergence::ObservedTask as _;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::TaskState;
@@ -10,7 +11,7 @@ use shoal_proto::object::update::Rollout;
 use shoal_text::escape;
 use shoal_text::words::{or_dash, short_digests};
 
-use super::{Phase, Progress, SlotStatus, is_alive, is_status_known, per_slot};
+use super::{Phase, Progress, SlotStatus};
 
 /// A task that is starting, stopping or taking over from another.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,19 +35,19 @@ pub(super) fn with_rows(mut progress: Progress, tasks: &[TaskRow]) -> Progress {
         progress.phase,
         Phase::Running | Phase::Updated | Phase::RolledBack
     );
-    let oldest = per_slot(tasks.iter().filter(|row| is_serving(row)), |row| {
-        std::cmp::Reverse(row.task.id)
-    });
     let row_of = |slot: &SlotStatus| {
         let new = *by_id.get(&slot.task)?;
-        let plan = &new.task.plan;
-        let replaced = plan.replaces().and_then(|(id, _)| by_id.get(&id.to_string()));
-        let old = oldest
-            .get(&plan.slot)
-            .filter(|old| old.task.id < new.task.id)
-            .or(replaced);
-        let old = old.copied().filter(|_| has_handovers && !slot.is_stopping);
-        let handover = old.and_then(|old| handover_step(old, new));
+        let is_handover = has_handovers && !slot.is_stopping;
+        let replaced = || Some(new.task.plan.replaces()?.0.to_string());
+        let old = new.takes_over_from.clone().or_else(replaced);
+        let old = old.and_then(|id| by_id.get(&id).copied()).filter(|_| is_handover);
+        // The agent's latest step is newer than the stored state, from which the wait follows.
+        let is_waiting = is_handover && new.current_state() == new.task.status.state;
+        let handover = new
+            .takeover_wait
+            .as_deref()
+            .filter(|_| is_waiting)
+            .map(escape::line);
         let is_unsettled = unsettled.contains(&slot.task) && slot.state != TaskState::Complete;
         let old = old.unwrap_or(new);
         (is_unsettled || handover.is_some()).then(|| ChangingTask {
@@ -88,25 +89,7 @@ pub(super) fn replaced_slots(rollout: &Rollout, tasks: &[TaskRow]) -> BTreeSet<S
 }
 
 fn is_serving(row: &TaskRow) -> bool {
-    row.role == TaskRole::Live && is_alive(row) && is_status_known(row)
-}
-
-/// Describes the wait of a prepared or running task for its predecessor.
-fn handover_step(old: &TaskRow, new: &TaskRow) -> Option<String> {
-    let is_waiting = matches!(new.current_state(), TaskState::Ready | TaskState::Running);
-    if !is_waiting || !is_serving(old) || !is_serving(new) {
-        return None;
-    }
-    let plan = &old.task.plan;
-    if !plan.desired.wants_to_run() {
-        Some("waiting for the old task to stop".to_owned())
-    } else if plan.connection_drain.is_some() {
-        Some("draining the old task's connections".to_owned())
-    } else {
-        plan.pending
-            .as_ref()
-            .map(|reason| escape::line(&reason.to_string()))
-    }
+    row.role == TaskRole::Live && row.is_alive() && row.is_status_known()
 }
 
 /// Describes the task's own state. Omits the image of a pull, which the row already shows, and a state that the

@@ -2,10 +2,11 @@
 //! and the replacements that are still starting.
 
 use shoal_client::api::TaskRow;
+use shoal_proto::object::convergence::ObservedTask as _;
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::task::TaskState;
 
-use super::{Phase, Progress, ProgressState, changing, down_nodes, is_alive, is_status_known, slot_status};
+use super::{Phase, Progress, ProgressState, changing, down_nodes, slot_status};
 
 /// Computes the progress of a node drain. `tasks` must contain every task of the affected services, because
 /// the status of a task's replacement explains why it is still on the node.
@@ -14,7 +15,7 @@ pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
     let remaining: Vec<&TaskRow> = tasks
         .iter()
         .filter(is_on_node)
-        .filter(|row| is_alive(row) && is_status_known(row))
+        .filter(|row| row.is_alive() && row.is_status_known())
         .collect();
     let slots = remaining.iter().map(|row| {
         let successor = tasks.iter().find(|other| {
@@ -55,7 +56,7 @@ pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
 /// Returns whether the task is on its way to running, and needs neither a node nor the operator for that.
 fn is_starting(row: &TaskRow) -> bool {
     let plan = &row.task.plan;
-    let is_held = plan.pending.is_some() || row.writer_wait.is_some() || !is_status_known(row);
+    let is_held = plan.pending.is_some() || row.writer_wait.is_some() || !row.is_status_known();
     plan.desired.wants_to_run() && row.task.status.state < TaskState::Running && !is_held
 }
 

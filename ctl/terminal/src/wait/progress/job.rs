@@ -2,11 +2,12 @@
 //! a job has finished.
 
 use shoal_client::api::{ServiceRow, TaskRow};
+use shoal_proto::object::convergence::per_slot;
 use shoal_proto::object::job::{JobState, JobStatus};
 use shoal_proto::object::service::SchedulingMode;
 use shoal_text::words::text_or_empty;
 
-use crate::wait::progress::{Phase, Progress, ProgressState, SlotStatus, last_failed, per_slot, slot_status};
+use crate::wait::progress::{Phase, Progress, ProgressState, SlotStatus, last_failed, slot_status};
 
 /// Computes the progress of a job's current iteration. `tasks` may include earlier iterations. An
 /// iteration is one run of the job, and is identified by its revision.

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use shoal_client::api::{ServiceRow, TaskRow};
+use shoal_proto::object::convergence::{ObservedTask as _, per_slot};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{CHECK_SLOT, Release, ReleasePhase, TaskRole};
 use shoal_proto::object::service::SlotKey;
@@ -17,10 +18,7 @@ use shoal_proto::object::update::RolloutState;
 use shoal_text::escape;
 use shoal_text::words::text_or_empty;
 
-use super::{
-    Phase, Progress, ProgressState, TaskFailure, down_nodes, is_alive, is_settled, is_status_known, per_slot,
-    slot_status,
-};
+use super::{Phase, Progress, ProgressState, TaskFailure, down_nodes, slot_status};
 
 /// The state of a release in one poll.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +46,7 @@ pub(super) fn for_release(row: &ServiceRow, release: &Release, tasks: &[TaskRow]
     let newest = per_slot(tasks.iter().filter(is_new), |row| row.task.id);
     let running = newest
         .values()
-        .filter(|row| row.role == TaskRole::Preview && is_settled(row));
+        .filter(|row| row.role == TaskRole::Preview && row.is_settled());
     let done = running.count() as u64;
     let total = release.policy.replicas_at(release.step, row.desired);
     let state = match state(row, release) {
@@ -90,7 +88,8 @@ fn is_scaling(row: &ServiceRow, tasks: &[TaskRow]) -> bool {
 
 /// Returns the tasks of aborted or replaced sets that have not stopped yet.
 pub(super) fn retiring(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
-    let is_retiring = |row: &&TaskRow| row.role == TaskRole::Retired && is_alive(row) && is_status_known(row);
+    let is_retiring =
+        |row: &&TaskRow| row.role == TaskRole::Retired && row.is_alive() && row.is_status_known();
     per_slot(tasks.iter().filter(is_retiring), |row| row.task.id)
 }
 

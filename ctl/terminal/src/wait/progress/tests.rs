@@ -70,6 +70,7 @@ fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> 
         release_left_ms: None,
         monitor_left_ms: None,
         lacks_standby: false,
+        progress: None,
     }
 }
 
@@ -142,6 +143,8 @@ fn task(id: u128, slot: u64, revision_number: u128, desired: DesiredState, state
         unacked_nodes: Vec::new(),
         unknown_since: None,
         writer_wait: None,
+        takes_over_from: None,
+        takeover_wait: None,
         progress: String::new(),
         role: Default::default(),
         host_ports: Vec::new(),
@@ -176,6 +179,15 @@ fn converges_only_after_the_manager_reports_the_slot_updated() {
     assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);
     row.status.updated = 1;
     assert_eq!(for_service(&row, &tasks).state, ProgressState::Converged);
+}
+
+#[test]
+fn shows_the_verdict_of_the_managers() {
+    let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    let mut row = service(1, None);
+    row.progress = Some(Default::default());
+    let progress = for_service(&row, &tasks);
+    assert_eq!((progress.done, progress.state), (0, ProgressState::InProgress));
 }
 
 #[test]
@@ -620,6 +632,7 @@ fn only_changing_tasks_get_a_row() {
         [["web.2", "h1", "web:1 → 2", "pulling 1.0/9.0 MiB, 0 of 2 layers"]]
     );
     let mut tasks = update_in_slot_two(DesiredState::Shutdown, TaskState::Running);
+    tasks[3].takeover_wait = Some("waiting for the old task to stop".to_owned());
     (tasks[3].node, tasks[3].image) = ("h2".to_owned(), tasks[2].image.clone());
     assert_eq!(
         rows(&tasks),
