@@ -237,9 +237,13 @@ fn routing_mesh_hands_its_port_over_and_takes_it_back(fixture: &Fixture) -> Resu
         "shoal context create bed --manager {manager} --token {token}"
     ))?;
     vm.sh("echo '{}' >/etc/docker/daemon.json && systemctl restart docker")?;
-    vm.sh(&format!(
-        "docker swarm init --advertise-addr {ADDRESS} --dispatcher-heartbeat 30s"
-    ))?;
+    // The Engine allows itself a few seconds for this, which the emulated CPU may exceed.
+    let init = format!(
+        "docker swarm leave --force; docker swarm init --advertise-addr {ADDRESS} --dispatcher-heartbeat 30s"
+    );
+    wait_for("a Swarm", TIMEOUT, || {
+        vm.sh(&init).map_err(|error| error.to_string())
+    })?;
     vm.sh("echo x | docker secret create key -")?;
     vm.sh("docker service create --quiet --name mesh --replicas 2 -p 9100:9000 --secret key --no-resolve-image shoal/traffic:1")?;
     for (command, nodes) in [
