@@ -10,6 +10,7 @@ use shoal_client::session::Session;
 use shoal_proto::object::release::ReleaseAction;
 use shoal_terminal::wait::{self, Goal, WaitArgs};
 
+use crate::command::stack::outcome::warn_if_partly_undone;
 use crate::command::warn;
 
 /// Flags of `service promote` and `stack promote`.
@@ -66,6 +67,9 @@ async fn control(
         wait.print_accepted(&format!("{verb} {}\n", row.service.name));
     }
     if is_abort {
+        if let ReleaseTarget::Stack(stack) = target {
+            warn_if_partly_undone(&mut cluster, stack).await;
+        }
         return wait::aborted(&mut cluster, ids, wait).await;
     }
     if let ReleaseTarget::Stack(stack) = target {

@@ -26,8 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const ROLLED_BACK: i32 = 3;
 /// The image whose containers exit as soon as they have started.
 const CRASHING: &str = "web:bad";
-const STACK: &str =
-    "services: {web: {image: '${IMAGE}', deploy: {replicas: 2, update_config: {monitor: 2s}}}}";
+const STACK: &str = "services:
+  web: {image: '${IMAGE}', deploy: {replicas: 2, update_config: {monitor: 2s}}}
+  side: {image: 'side:1', environment: {RELEASE: '${IMAGE}'}, deploy: {update_config: {monitor: 2s}}}";
 
 /// A manager with a runtime of its own, so that it can end as abruptly as a killed process.
 struct Manager {
@@ -182,12 +183,14 @@ impl Cluster {
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
-    fn deploy(&self, image: &str, exit_code: i32) {
+    /// Returns the command's standard error.
+    fn deploy(&self, image: &str, exit_code: i32) -> String {
         let output = self.shoal(
             image,
             "stack deploy --resolve-image never --timeout 2m -c compose.yaml shop",
         );
         assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
     }
 
     /// Returns the running containers of `image` on each worker.
@@ -250,7 +253,11 @@ fn deploys_scales_updates_rolls_back_and_survives_its_leader() {
         [[0, 0], [2, 2]]
     );
 
-    cluster.deploy(CRASHING, ROLLED_BACK);
+    let messages = cluster.deploy(CRASHING, ROLLED_BACK);
+    assert!(
+        messages.contains("other changed services keep their new version"),
+        "{messages}"
+    );
     assert_eq!(
         [cluster.counts(CRASHING), cluster.counts("web:2")],
         [[0, 0], [2, 2]]

@@ -13,12 +13,14 @@ use std::time::Duration;
 
 use shoal_client::api::{ChangeWatcher, ClusterClient, DeployResult, ServiceRow, StackChange};
 use shoal_client::exit::{self, Exit, ExitError};
-use shoal_client::view::stack::was_rolled_back_by_operator;
+use shoal_client::view::stack::{running_revision, was_rolled_back_by_operator};
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackRevision, undo_advice};
 use shoal_terminal::wait::{self, Goal, LastingFault, WaitArgs, WaitSummary};
 use shoal_text::escape;
 use tokio::time::{Instant, timeout_at};
+
+use crate::command::warn;
 
 /// How long to wait for the managers to record a failure that the CLI has already observed.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,7 +64,28 @@ pub(crate) async fn follow(
         result = wait_for_outcome(cluster, (deployed, Awaited::Request), goals, summary) => result,
         _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),
     };
+    if result
+        .as_ref()
+        .is_err_and(|error| exit::from_error(error) == Exit::RolledBack)
+    {
+        warn_if_partly_undone(cluster, stack).await;
+    }
     result.map_err(|error| wait::suggest_stack_wait(error, stack))
+}
+
+/// Warns if some services of the stack's newest revision were rolled back, and others run their new version.
+pub(crate) async fn warn_if_partly_undone(cluster: &mut ClusterClient, name: &str) {
+    let warning = async {
+        let stack = cluster.stack(name).await?;
+        let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+        let is_partly_undone = stack.revisions.len() > 1 && running_revision(&stack, &rows).is_none();
+        anyhow::Ok(is_partly_undone.then(|| {
+            format!("the stack's other changed services keep their new version: `shoal stack rollback {name}` restores all")
+        }))
+    };
+    let warning = (warning.await)
+        .unwrap_or_else(|error| Some(format!("cannot read the stack's other services: {error:#}")));
+    warn(warning.as_slice());
 }
 
 /// Waits for the services, and then checks the result against the outcome that the managers recorded.

@@ -73,6 +73,8 @@ pub struct Progress {
     pub replaced: BTreeSet<SlotKey>,
     /// Whether the rollout is waiting out the delay between two batches.
     pub is_between_batches: bool,
+    /// The managers' reason why the update starts no further slot.
+    pub update_wait: Option<String>,
     /// The reason for waiting although the tasks run.
     pub hold: Option<String>,
     /// The service's health, if it is degraded or down.
@@ -238,6 +240,9 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
             .map(|rollout| changing::replaced_slots(rollout, tasks))
             .unwrap_or_default(),
         is_between_batches: rollout.is_some_and(|rollout| rollout.batch_done_at.is_some()),
+        update_wait: rollout
+            .filter(|it| (it.direction, it.state) == (RolloutDirection::Update, RolloutState::Running))
+            .and_then(|rollout| Some(rollout.reason.as_ref()?.to_string())),
         is_crashing: row.status.crashing > 0 && rollout.is_none(),
         decision: safety_wait(tasks)
             .or_else(|| decision(row))

@@ -67,6 +67,8 @@ pub struct Takeover<'a> {
 pub enum TakeoverWait<'a> {
     /// The old task has no permit to stop yet.
     Held(&'a Reason),
+    /// An update keeps the old task until the new one has proved itself.
+    Proving,
     Draining,
     Stopping,
 }
@@ -75,6 +77,7 @@ impl fmt::Display for TakeoverWait<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Held(reason) => reason.fmt(f),
+            Self::Proving => f.write_str("monitoring the new task beside the old one"),
             Self::Draining => f.write_str("draining the old task's connections"),
             Self::Stopping => f.write_str("waiting for the old task to stop"),
         }
@@ -97,7 +100,10 @@ impl<'a> Takeover<'a> {
         } else if old.plan.connection_drain.is_some() {
             Some(TakeoverWait::Draining)
         } else {
-            old.plan.pending.as_deref().map(TakeoverWait::Held)
+            let is_proving = new.status.state == TaskState::Running
+                && matches!(new.plan.replaces(), Some((_, Reason::Updated)));
+            let held = old.plan.pending.as_deref().map(TakeoverWait::Held);
+            held.or(is_proving.then_some(TakeoverWait::Proving))
         };
         let is_waiting = is_live(new) && matches!(new.status.state, TaskState::Ready | TaskState::Running);
         Some(Self {

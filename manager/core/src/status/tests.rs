@@ -511,6 +511,14 @@ fn takeover_lasts_until_the_old_task_has_stopped() {
     };
     assert_takeover(&fixture, old, None);
     assert_takeover(&fixture, new, Some((old, None)));
+    fixture.edit_task(new, |task| {
+        task.plan.replaces = Some(Box::new((old, Reason::Updated)))
+    });
+    assert_takeover(
+        &fixture,
+        new,
+        Some((old, Some(TakeoverWait::Proving.to_string()))),
+    );
     fixture.edit_task(old, |task| task.plan.desired = DesiredState::Shutdown);
     assert_takeover(
         &fixture,

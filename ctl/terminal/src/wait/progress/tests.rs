@@ -182,6 +182,17 @@ fn converges_only_after_the_manager_reports_the_slot_updated() {
 }
 
 #[test]
+fn names_the_wait_of_an_update_whose_tasks_all_run() {
+    let tasks = [task(1, 1, OLD, DesiredState::Running, TaskState::Running)];
+    let mut row = service(1, Some((RolloutDirection::Update, RolloutState::Running)));
+    row.service.rollout.as_mut().unwrap().reason = Some(Reason::Other("waiting for web.2".to_owned()));
+    assert_eq!(
+        for_service(&row, &tasks).summary(),
+        "web: 0/1 updated; waiting for web.2"
+    );
+}
+
+#[test]
 fn shows_the_verdict_of_the_managers() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
     let mut row = service(1, None);

@@ -113,6 +113,7 @@ impl Progress {
             .chain(failure)
             .chain(&mut self.decision)
             .chain(&mut self.hold)
+            .chain(&mut self.update_wait)
             .chain(&mut self.problem)
     }
 
@@ -124,7 +125,15 @@ impl Progress {
         if let Some(hold) = &self.hold {
             return Some(escape::line(hold));
         }
-        let seconds = self.monitor_ms?.div_ceil(1_000);
+        let Some(monitor_ms) = self.monitor_ms else {
+            // An unsettled slot shows its own reason.
+            let wait = self
+                .update_wait
+                .as_deref()
+                .filter(|_| self.unsettled().next().is_none());
+            return wait.map(escape::line);
+        };
+        let seconds = monitor_ms.div_ceil(1_000);
         Some(format!("monitoring for failures, {seconds} s left"))
     }
 
