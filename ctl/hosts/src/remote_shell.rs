@@ -12,7 +12,7 @@ use shoal_client::ssh::{
     Destination, PromptNeeded, Prompts, SshSettings, attach_stream, failure, lend_connection,
 };
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
@@ -27,6 +27,10 @@ const READY_MARK: &str = "shoal-ready ";
 /// `flock` creates a missing file, so the path ends with `/.`: a command whose staging is already deleted fails.
 const RUN_TO_THE_END: &str = r#"export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$PATH; lock=$1; dir=$2; shift 2; output=$(flock -o "$lock" flock -o "$dir/." "$@" 2>&1); status=$?; printf %s "$output"; exit $status"#;
 const SETUP_LOCK: &str = "/run/shoal-setup.lock";
+
+/// Prints a zero byte before a command starts. sudo-rs discards the input that arrives with the password, so the
+/// command's input waits for that byte.
+const MARK_START: &str = r#"head -c 1 /dev/zero; exec "$@""#;
 
 /// The exit code of `ssh` for its own errors.
 const SSH_FAILED: i32 = 255;
@@ -129,7 +133,9 @@ impl RemoteShell {
              no password",
             output.lines().next().unwrap_or_default()
         );
-        match output.contains("a password is required") {
+        // sudo and sudo-rs word this failure differently, and neither has an exit code for it.
+        let is_installed = self.execute(&["sh", "-c", "command -v sudo"], b"").await.is_ok();
+        match is_installed && matches!(self.elevation, Elevation::Sudo) {
             true => bail!(PromptNeeded(message)),
             false => bail!(message),
         }
@@ -145,7 +151,17 @@ impl RemoteShell {
             words,
         ]
         .concat();
-        self.execute(&words, (password + input).as_bytes()).await
+        let mut child = spawn(self.command(), &words)?;
+        if let Some(password) = password
+            && let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), &mut child.stdout)
+        {
+            // If sudo fails, its exit code and message report that.
+            stdin.write_all(password.as_bytes()).await.ok();
+            // After a wrong password, sudo reads until its input ends.
+            child.stdin = (!input.is_empty()).then_some(stdin);
+            await_start(stdout).await.ok();
+        }
+        self.finish(child, input.as_bytes()).await
     }
 
     /// Like [`Self::run`], for the text of a shell script.
@@ -183,19 +199,27 @@ impl RemoteShell {
             .kill_on_drop(false)
             .spawn()
             .map_err(failure::not_started)?;
-        stream.write_all(password.as_bytes()).await?;
+        // The command holds the other end of the stream, which would hide the exit of ssh.
+        drop(command);
+        if let Some(password) = password {
+            stream.write_all(password.as_bytes()).await?;
+            await_start(&mut stream)
+                .await
+                .context("sudo did not start the command")?;
+        }
         Ok(stream)
     }
 
     /// Returns the words that precede a command, and the line that precedes its input.
-    fn sudo(&self) -> (&'static [&'static str], String) {
+    fn sudo(&self) -> (&'static [&'static str], Option<String>) {
         match &self.elevation {
-            Elevation::NotNeeded => (&[], String::new()),
-            Elevation::Sudo => (&["env", "LC_ALL=C", "sudo", "-n"], String::new()),
+            Elevation::NotNeeded => (&[], None),
+            Elevation::Sudo => (&["env", "LC_ALL=C", "sudo", "-n"], None),
             // With `-k`, sudo always reads the first line, which would otherwise reach the command.
-            Elevation::SudoWithPassword(password) => {
-                (&["sudo", "-k", "-S", "-p", ""], format!("{password}\n"))
-            }
+            Elevation::SudoWithPassword(password) => (
+                &["sudo", "-k", "-S", "-p", "", "sh", "-c", MARK_START, "sh"],
+                Some(format!("{password}\n")),
+            ),
         }
     }
 
@@ -207,10 +231,13 @@ impl RemoteShell {
     }
 
     async fn execute(&self, words: &[&str], input: &[u8]) -> anyhow::Result<String> {
-        let mut child = spawn(self.command(), words)?;
-        let mut stdin = child.stdin.take().expect("standard input is a pipe");
+        self.finish(spawn(self.command(), words)?, input).await
+    }
+
+    async fn finish(&self, mut child: Child, input: &[u8]) -> anyhow::Result<String> {
+        let stdin = child.stdin.take();
         // A command that exits without reading its input reports its own error.
-        let write = async move { stdin.write_all(input).await.ok() };
+        let write = async move { stdin?.write_all(input).await.ok() };
         let output = tokio::join!(write, child.wait_with_output()).1?;
         let (stdout, stderr) = (
             String::from_utf8_lossy(&output.stdout),
@@ -225,6 +252,12 @@ impl RemoteShell {
             },
         }
     }
+}
+
+/// Reads up to the byte that [`MARK_START`] prints.
+async fn await_start(output: &mut (impl AsyncRead + Unpin)) -> std::io::Result<()> {
+    while output.read_u8().await? != 0 {}
+    Ok(())
 }
 
 /// Returns the socket's path in the syntax of `ControlPath`, where `%` starts a placeholder.

@@ -153,10 +153,18 @@ fn sudo_password_is_asked_only_on_a_terminal(bed: &Bed) -> Result<()> {
     )?;
     let typed = "rm -f screen; (timeout 100 sh -c 'until grep -qs password screen; do sleep 0.2; done; sleep 1'; echo 'open sesame') | \
         script -qfec 'shoal cluster create --dry-run bob@h2' screen";
-    let output = workstation(bed).exec(typed)?;
-    assert_output(&output, 0, &["sudo password of bob@h2", "create the cluster"]);
-    assert!(!output.text().contains("sesame"), "{}", output.text());
-    Ok(())
+    let assert_asked = || -> Result<()> {
+        let output = workstation(bed).exec(typed)?;
+        assert_output(&output, 0, &["sudo password of bob@h2", "create the cluster"]);
+        assert!(!output.text().contains("sesame"), "{}", output.text());
+        Ok(())
+    };
+    assert_asked()?;
+    bed.host(2).apt_install("sudo-rs")?;
+    bed.host(2)
+        .sh("ln -s /usr/bin/sudo-rs /usr/local/bin/sudo && sudo --version 2>&1 | grep sudo-rs")?;
+    assert_asked()?;
+    bed.host(2).sh("rm /usr/local/bin/sudo").map(drop)
 }
 
 fn member_of_another_cluster_is_refused_in_any_position(bed: &Bed) -> Result<()> {
