@@ -102,7 +102,7 @@ impl Cluster {
         let cluster = Self {
             managers: Vec::from_iter((1..=3).map(|number| Manager::start(directory.path(), number))),
             engines: Vec::from_iter(
-                [(); 2].map(|()| FakeEngine::new(FakeCore::new(&["web:1", "web:2", CRASHING]))),
+                [(); 2].map(|()| FakeEngine::new(FakeCore::new(&["side:1", "web:1", "web:2", CRASHING]))),
             ),
             agents: Runtime::new().unwrap(),
             directory,
