@@ -496,7 +496,7 @@ fn service_converges_after_its_monitor_period_and_its_surplus_tasks() {
     fixture.edit_service(web.id, |it| it.good_revision = Some(web.revision));
     assert_eq!(progress(&fixture), Some((Convergence::Converged, 1)));
     start(&mut fixture, web, 2, node);
-    assert_eq!(progress(&fixture), Some((Convergence::InProgress, 1)));
+    assert_eq!(progress(&fixture), Some((Convergence::InProgress, 2)));
 }
 
 #[test]
