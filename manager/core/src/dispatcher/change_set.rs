@@ -10,7 +10,7 @@ use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::net::view::View;
 
 use super::view::may_change_views;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{is_unfinished, update_order};
 use crate::state::{AgentInput, EventBatch, Object, StateEvent};
 
 /// The events between two states, grouped by the part of an assignment set that they affect.
@@ -96,6 +96,8 @@ fn changes_service_metadata(event: &StateEvent) -> bool {
                 || before.good_revision.is_some() != after.good_revision.is_some()
                 || before.settings.mode.is_single() != after.settings.mode.is_single()
                 || before.settings.release.is_some() != after.settings.release.is_some()
+                || update_order(before) != update_order(after)
+                || before.docker_write.is_some() != after.docker_write.is_some()
                 || before.registry_credentials != after.registry_credentials
         }
         _ => true,

@@ -1,11 +1,16 @@
 //! Tests of the diff between two assignment sets of a node. A set holds the node's tasks and networks at one
 //! Raft log index, and every change to the fixture advances that index.
 
+use std::sync::Arc;
+
+use shoal_proto::object::service::{SchedulingMode, Service, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, TaskState};
+use shoal_proto::object::update::UpdateOrder;
 
 use super::AssignmentDiff;
 use crate::dispatcher::assignment::{AssignmentSet, assignments_for};
-use crate::fixture::Fixture;
+use crate::dispatcher::change_set::ChangeSet;
+use crate::fixture::{Fixture, volume_mount};
 use crate::state::Transaction;
 
 impl AssignmentSet {
@@ -99,4 +104,28 @@ fn rejects_a_diff_for_another_base_index() {
     let new = assignments_for(&fixture.state, node);
     let diff = AssignmentDiff::between(&old, &new);
     assert!(new.apply_diff(diff).is_none());
+}
+
+#[test]
+fn sends_a_task_again_if_a_change_of_its_service_alters_its_assignment() {
+    let mut fixture = Fixture::new();
+    let (node, mut template) = (fixture.node(), TaskTemplate::default());
+    template.container.mounts.push(volume_mount("data"));
+    let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
+    fixture.task(db, 1, Some(node), TaskState::Running);
+    let mut set = assignments_for(&fixture.state, node);
+    let edits: [fn(&mut Service); 2] = [
+        |db| db.settings.update.order = UpdateOrder::StartFirst,
+        |db| db.docker_write = Some(Arc::default()),
+    ];
+    for edit in edits {
+        fixture.take_events();
+        fixture.edit_service(db.id, edit);
+        let batches = [Arc::new(fixture.take_events().into())];
+        let diff = set.update(
+            &fixture.state,
+            ChangeSet::from_batches(&batches, &set.view).as_ref(),
+        );
+        assert_eq!(diff.tasks.len(), 1);
+    }
 }
