@@ -180,7 +180,11 @@ fn is_replaceable(state: &State, service: &Service, task: &Task) -> bool {
         .plan
         .replaces()
         .is_some_and(|(older, reason)| *reason != Reason::Updated || (!is_placeable && has_run(older)));
-    let waits = outdated && starting && is_only_task && !is_exempt;
+    // The update removes a global slot whose node it excludes. A task that may have started waits at the stop gate there.
+    let desired = state.revision(service.revision).zip(node_of(state, task));
+    let is_removed = matches!(task.plan.slot, SlotKey::Node(_))
+        && desired.is_some_and(|(revision, node)| !meets_constraints(&revision.template, node));
+    let waits = outdated && starting && is_only_task && !is_exempt && !is_removed;
     waits && is_on_eligible_node(state, task) && !failed_in_rollout(state, service, task.plan.slot)
 }
 
