@@ -123,8 +123,8 @@ pub(super) fn is_running_or_explained(state: &State, task: &Task) -> bool {
     task.status.state == TaskState::Running || task.plan.pending.is_some() || lost
 }
 
-/// The number of tasks that a slot may keep as evidence, beside five failures.
-const EVIDENCE_MAX: usize = 4;
+/// The number of tasks that a slot may keep as evidence: five failures and four others. All may be older than its history.
+const EVIDENCE_MAX: usize = 9;
 
 /// Invariant 18: no slot keeps more terminal tasks than the cluster's history limit, apart from those
 /// that mark a place to which it may return. A slot that is down, in a rollout or has failed keeps a few as evidence.
@@ -161,11 +161,7 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
                 && failed.is_none_or(|it| it.revision != task.plan.revision)
         }) && (state.service(service))
             .is_none_or(|it| rollout_state(it) == RolloutState::Completed);
-        let allowed = if is_at_rest {
-            limit
-        } else {
-            limit.max(5) + EVIDENCE_MAX
-        };
+        let allowed = if is_at_rest { limit } else { limit + EVIDENCE_MAX };
         if count > allowed + anchors.take(ANCHORS_MAX).count() {
             violations.push(format!(
                 "slot {slot} of service {service} retains {count} tasks, above the history limit of {limit}"
