@@ -1,5 +1,5 @@
-//! Faults between hosts that leave every agent connected: blocked UDP and a wrong clock. The status, the metrics and a
-//! notification must name them, and clients must not notice a task that their node cannot reach.
+//! Faults between hosts that leave every agent connected: blocked traffic and a wrong clock. The status, the metrics and
+//! a notification must name them, and clients must not notice a task that their node cannot reach.
 
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ shoal_tests::scenarios!(
     [
         blocked_host_is_named_and_avoided,
         one_way_cut_and_wrong_clock_of_a_follower_are_named_and_notified,
+        tasks_behind_a_rule_in_docker_user_are_avoided,
         stopped_agent_is_no_path_fault,
         wrong_clock_is_named,
     ]
@@ -181,6 +182,20 @@ fn one_way_cut_and_wrong_clock_of_a_follower_are_named_and_notified(cluster: &Cl
     cluster.ok("notify rm ops")?;
     set_clock(wrong, "+0")?;
     unblock(cluster)
+}
+
+/// The probes pass, because they are not forwarded.
+fn tasks_behind_a_rule_in_docker_user_are_avoided(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(2);
+    let rule = "DOCKER-USER -i shlvx+ -p tcp --dport 9000 -j DROP";
+    let began = Instant::now();
+    host.sh(&format!("iptables -I {rule}"))?;
+    wait_tasks(cluster, 1, 2)?;
+    print_delay("rule in DOCKER-USER: avoided", began);
+    wait_tasks(cluster, 3, 2)?;
+    wait_problem(host, &["1 problem", "drops traffic between tasks"])?;
+    host.sh(&format!("iptables -D {rule}"))?;
+    wait_healthy(cluster)
 }
 
 /// The peers' probes get no reply, but the node's tasks are reachable.

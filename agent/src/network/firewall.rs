@@ -35,6 +35,7 @@ mod rules;
 
 use std::sync::Arc;
 
+use crate::network::probe::BlockedConnections;
 pub use allow_rules::AllowRules;
 pub(crate) use cache::{PassCache, PassInputs};
 pub use firewalld::Firewalld;
@@ -48,6 +49,8 @@ pub struct FirewallStatus {
     pub installed: Vec<String>,
     /// Blocking rules and errors that the agent cannot fix.
     pub problems: Vec<String>,
+    /// The connections between nodes that the operator's rules drop.
+    pub blocked: BlockedConnections,
     /// Firewall settings that break only some traffic, each with its remedy.
     pub warnings: Vec<String>,
     /// The rules that decide who reaches a published port. `None` if they could not be read.

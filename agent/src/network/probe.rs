@@ -33,8 +33,8 @@ use crate::network::model::mtu::encrypted_mtu;
 use crate::network::model::naming;
 use crate::network::model::view::{self, Peer, View};
 use crate::network::util::lock;
-pub use faults::BrokenPaths;
-use faults::{FaultTimers, broken_paths};
+pub use faults::{BlockedConnections, BrokenPaths};
+use faults::{FaultTimers, FirewallBlocks, broken_paths};
 use history::ProbeHistory;
 use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
 
@@ -83,6 +83,7 @@ struct ProbeState {
     peers: watch::Sender<ProbeTargets>,
     history: Mutex<ProbeHistory>,
     timers: Mutex<FaultTimers>,
+    blocks: Mutex<FirewallBlocks>,
     broken: watch::Sender<BrokenPaths>,
     started: Instant,
     problem: Mutex<Option<String>>,
@@ -94,6 +95,7 @@ impl Default for Probes {
             peers: watch::Sender::default(),
             history: Mutex::default(),
             timers: Mutex::default(),
+            blocks: Mutex::default(),
             broken: watch::Sender::default(),
             started: Instant::now(),
             problem: Mutex::default(),
@@ -221,6 +223,11 @@ impl Probes {
         send_if_changed(&self.0.peers, peers);
     }
 
+    /// Records the connections that this node's firewall drops, so that this node and its peers avoid them.
+    pub fn set_blocked(&self, blocked: BlockedConnections) {
+        lock(&self.0.blocks).own = blocked;
+    }
+
     /// Sends and answers probes until the future is dropped. Retries if the port is in use.
     pub async fn run(&self) {
         self.run_at(SocketAddr::from((Ipv4Addr::UNSPECIFIED, PROBE_PORT)))
@@ -284,7 +291,8 @@ impl Probes {
         let results = self.reachability();
         let now_us = self.now_us();
         lock(&self.0.timers).update(&results, now_us);
-        let broken = broken_paths(&results, &lock(&self.0.timers), now_us);
+        let mut broken = broken_paths(&results, &lock(&self.0.timers), now_us);
+        lock(&self.0.blocks).update(&peers.nodes.keys().copied().collect(), now_us, &mut broken);
         send_if_changed(&self.0.broken, broken);
         for (id, peer) in peers_for_round(peers, round) {
             for (path, address, len) in peer.probes(peers.tunnel_mtu, round) {
@@ -299,11 +307,21 @@ impl Probes {
     async fn handle_packet(&self, socket: &UdpSocket, bytes: &[u8], from: SocketAddr) {
         match ProbePacket::parse(bytes) {
             Some(ProbePacket::Request(number)) => {
+                let reply = ProbePacket::Reply(number, lock(&self.0.blocks).own.inbound).encode(bytes.len());
                 // A send error is ignored, because the peer will probe again.
-                let reply = ProbePacket::Reply(number).encode(bytes.len());
                 socket.send_to(&reply, from).await.ok();
             }
-            Some(ProbePacket::Reply(number)) => self.history().record_reply(number, self.now_us()),
+            Some(ProbePacket::Reply(number, is_blocked)) => {
+                let Some(peer) = self.history().peer_of(number) else {
+                    return;
+                };
+                self.history().record_reply(number, self.now_us());
+                let blocking = &mut lock(&self.0.blocks).peers;
+                match is_blocked {
+                    true => blocking.insert(peer),
+                    false => blocking.remove(&peer),
+                };
+            }
             None => {}
         }
     }

@@ -17,25 +17,32 @@ use super::iptables::{DOCKER_USER, IptablesTable};
 use super::rules::iptables::IpSets;
 use super::rules::{Chains, Match, Outcome, Packet};
 use crate::network::model::addressing::IpFamily;
+use crate::network::probe::BlockedConnections;
 
 /// Maximum number of destination ports that are sampled.
 const SAMPLED_PORTS_MAX: usize = 32;
 /// A sample port that represents all ports which no rule mentions.
 const OTHER_PORT: u16 = 49_151;
 
-/// Returns one message for each rule that drops the cluster's traffic. `program` names the iptables variant.
+/// Returns one message for each rule that drops the cluster's traffic, and the connections that fail. `program` names the
+/// iptables variant.
 pub(super) fn blocking_rules(
     table: &IptablesTable,
     allow_rules: &AllowRules,
     (program, family): (&str, IpFamily),
-) -> Vec<String> {
+) -> (Vec<String>, BlockedConnections) {
     let chains = table.chains(DOCKER_USER, &IpSets::new());
     let ports = sampled_ports(&chains);
-    let mut blocking = BTreeMap::new();
+    let (mut blocking, mut blocked) = (BTreeMap::new(), BlockedConnections::default());
     for subnet in allow_rules.subnets(family) {
         let network = &allow_rules.networks[subnet];
         for packet in sample_packets(subnet.addr(), [&network.bridge, network.tunnel], &ports) {
             if let Outcome::Dropped(rule) = chains.run(DOCKER_USER, &packet) {
+                // A connection's first packet and its replies pass in opposite directions.
+                match (packet.input == Some(network.tunnel)) == (packet.state == Some("new")) {
+                    true => blocked.inbound = true,
+                    false => blocked.outbound = true,
+                }
                 blocking.entry(&rule.origin).or_insert_with(|| {
                     format!(
                         "drops traffic between tasks on network {}; limit the rule to the external interface with `-i`",
@@ -59,6 +66,7 @@ pub(super) fn blocking_rules(
                 state: Some("new"),
             };
             if let Outcome::Dropped(rule) = chains.run(DOCKER_USER, &packet) {
+                blocked.inbound = true;
                 blocking.entry(&rule.origin).or_insert_with(|| {
                     format!(
                         "drops the ingress proxy's connections to tasks on network {}; start {DOCKER_USER} with the rule \
@@ -70,7 +78,7 @@ pub(super) fn blocking_rules(
         }
     }
     let message = |(rule, effect)| format!("{program} rule `{rule}` {effect}");
-    blocking.into_iter().map(message).collect()
+    (blocking.into_iter().map(message).collect(), blocked)
 }
 
 /// Returns a packet for each direction between `devices`, each protocol, conntrack state and port.
@@ -120,7 +128,7 @@ mod tests {
             .collect();
         saved.push("-A deny -j LOG --log-prefix \"denied: \"\n-A deny -j DROP".to_owned());
         let table = IptablesTable::parse(&saved.join("\n"));
-        let messages = blocking_rules(
+        let (messages, _) = blocking_rules(
             &table,
             &AllowRules::from_view(&view(2, 1)),
             ("iptables", IpFamily::V4),
@@ -147,6 +155,23 @@ mod tests {
     }
 
     #[test]
+    fn finds_the_direction_of_the_dropped_connections() {
+        let allow_rules = AllowRules::from_view(&view(2, 1));
+        let tunnel = allow_rules.networks.values().next().unwrap().tunnel;
+        for (matches, expected) in [
+            (String::new(), (true, true)),
+            (format!("-i {tunnel} -m conntrack --ctstate NEW"), (true, false)),
+            (format!("-o {tunnel} -m conntrack --ctstate NEW"), (false, true)),
+            (format!("-i {tunnel}"), (true, true)),
+            ("-i eth0".to_owned(), (false, false)),
+        ] {
+            let table = IptablesTable::parse(&format!("-A DOCKER-USER {matches} -j DROP"));
+            let (_, blocked) = blocking_rules(&table, &allow_rules, ("iptables", IpFamily::V4));
+            assert_eq!((blocked.inbound, blocked.outbound), expected, "{matches}");
+        }
+    }
+
+    #[test]
     fn reports_ufw_docker_only_if_its_subnets_leave_out_the_clusters_own() {
         let messages = |trusted: &str, routed_tasks: u8| {
             let table = IptablesTable::parse(&format!(
@@ -157,7 +182,9 @@ mod tests {
                  -A deny -j DROP"
             ));
             let allow_rules = AllowRules::from_view(&routed_view(routed_tasks));
-            blocking_rules(&table, &allow_rules, ("iptables", IpFamily::V4)).concat()
+            blocking_rules(&table, &allow_rules, ("iptables", IpFamily::V4))
+                .0
+                .concat()
         };
         assert_eq!(messages("10.0.0.0/8", 1), "", "only outside clients are dropped");
         assert_eq!(messages("10.128.0.0/16", 0), "", "no proxy connects to this node");

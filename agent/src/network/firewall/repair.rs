@@ -166,6 +166,8 @@ impl FirewallStatus {
             Ok(other) => {
                 self.installed.extend(other.installed);
                 self.problems.extend(other.problems);
+                self.blocked.inbound |= other.blocked.inbound;
+                self.blocked.outbound |= other.blocked.outbound;
                 self.warnings.extend(other.warnings);
                 self.has_engine_rules |= other.has_engine_rules;
                 self.denies_forwarding |= other.denies_forwarding;
@@ -241,7 +243,7 @@ async fn repair_iptables(
         status.installed.extend(plan.installed);
     }
     if let Some(allow_rules) = rules_if_engine {
-        status.problems = docker_user::blocking_rules(&filter, allow_rules, variant);
+        (status.problems, status.blocked) = docker_user::blocking_rules(&filter, allow_rules, variant);
     }
     Ok(status)
 }

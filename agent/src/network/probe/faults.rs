@@ -18,7 +18,7 @@ const LOSS_DELAY_US: u64 = 60_000_000;
 /// The paths that load balancing should avoid.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BrokenPaths {
-    /// The peers and tunnels that deliver no packets, or no large ones.
+    /// The peers and tunnels that deliver no packets, no large ones, or none to tasks.
     pub paths: BTreeSet<(NodeId, TunnelKind)>,
     /// The peers with a lasting fault.
     pub lasting: BTreeSet<NodeId>,
@@ -36,6 +36,43 @@ pub(super) fn broken_paths(results: &[Reachability], timers: &FaultTimers, now_u
     BrokenPaths {
         paths: broken.map(|(node, tunnel, _)| (node, tunnel)).collect(),
         lasting: timers.all_lasting(now_us).map(|fault| fault.node).collect(),
+    }
+}
+
+/// The connections between tasks on different nodes that this node's firewall drops. The probes end at the host, so they
+/// cannot detect that.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BlockedConnections {
+    /// Those to this node's tasks.
+    pub inbound: bool,
+    /// Those to other nodes' tasks.
+    pub outbound: bool,
+}
+
+/// The firewalls between this node and its peers' tasks. A node reports its own firewall to the leader.
+#[derive(Debug, Default)]
+pub(super) struct FirewallBlocks {
+    pub(super) own: BlockedConnections,
+    /// The peers whose last reply said that they drop inbound connections.
+    pub(super) peers: BTreeSet<NodeId>,
+    /// Since when each peer's tasks have been blocked, by either firewall.
+    since_us: BTreeMap<NodeId, u64>,
+}
+
+impl FirewallBlocks {
+    /// Records the blocks of a round among `peers`, and adds them to `broken`.
+    pub(super) fn update(&mut self, peers: &BTreeSet<NodeId>, now_us: u64, broken: &mut BrokenPaths) {
+        self.peers.retain(|peer| peers.contains(peer));
+        let blocked = if self.own.outbound { peers } else { &self.peers };
+        self.since_us.retain(|peer, _| blocked.contains(peer));
+        for &peer in blocked {
+            broken
+                .paths
+                .extend([(peer, TunnelKind::Plain), (peer, TunnelKind::Encrypted)]);
+            if now_us - *self.since_us.entry(peer).or_insert(now_us) >= BREAK_DELAY_US {
+                broken.lasting.insert(peer);
+            }
+        }
     }
 }
 
@@ -104,7 +141,7 @@ mod tests {
     use shoal_proto::net::probe::ConnectivityProblem::{self, Loss, Tunnel};
     use shoal_proto::net::probe::ProbePath;
 
-    use super::FaultTimers;
+    use super::{BrokenPaths, FaultTimers, FirewallBlocks};
     use crate::network::probe::history::ProbeHistory;
     use crate::network::testing::node;
 
@@ -123,6 +160,26 @@ mod tests {
         }
         reports.dedup_by_key(|(_, problem)| *problem);
         reports.split_off(1)
+    }
+
+    #[test]
+    fn peers_behind_a_firewall_are_avoided_at_once_and_keep_their_flows_for_a_while() {
+        let peers = [node(2), node(3)].into();
+        let counts = |blocks: &mut FirewallBlocks, second: u64| {
+            let mut broken = BrokenPaths::default();
+            blocks.update(&peers, second * 1_000_000, &mut broken);
+            (broken.paths.len() / 2, broken.lasting.len())
+        };
+        let mut blocks = FirewallBlocks::default();
+        blocks.own.inbound = true;
+        assert_eq!(counts(&mut blocks, 0), (0, 0));
+        blocks.peers.insert(node(2));
+        assert_eq!(counts(&mut blocks, 1), (1, 0));
+        blocks.own.outbound = true;
+        assert_eq!(counts(&mut blocks, 11), (2, 1));
+        blocks.own.outbound = false;
+        blocks.peers.clear();
+        assert_eq!(counts(&mut blocks, 12), (0, 0));
     }
 
     #[test]

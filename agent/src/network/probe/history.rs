@@ -50,6 +50,11 @@ impl ProbeHistory {
         number
     }
 
+    /// Returns the peer from which a reply with this sequence number is due.
+    pub(super) fn peer_of(&self, number: u64) -> Option<NodeId> {
+        self.pending.get(&number).map(|(peer, _)| *peer)
+    }
+
     /// Records a reply. Late, duplicate and unknown replies do not count. A path's first reply discards the probes before
     /// it, because a peer that has just joined does not respond yet.
     pub(super) fn record_reply(&mut self, number: u64, at_us: u64) {

@@ -13,20 +13,22 @@ pub(super) const IP_UDP_HEADERS_LEN: usize = 28;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbePacket {
     Request(u64),
-    Reply(u64),
+    /// The flag is set if the sender's firewall drops connections to its tasks. It is the first byte of the padding.
+    Reply(u64, bool),
 }
 
 impl ProbePacket {
     /// Encodes the packet and pads it to `len` bytes. The header is never truncated.
     pub(super) fn encode(self, len: usize) -> Vec<u8> {
-        let (kind, number) = match self {
-            Self::Request(number) => (b'?', number),
-            Self::Reply(number) => (b'!', number),
+        let (kind, number, flag) = match self {
+            Self::Request(number) => (b'?', number, false),
+            Self::Reply(number, is_blocked) => (b'!', number, is_blocked),
         };
         let mut bytes = Vec::with_capacity(len.max(HEADER_LEN));
         bytes.extend(MAGIC);
         bytes.push(kind);
         bytes.extend(number.to_be_bytes());
+        bytes.push(flag.into());
         bytes.resize(len.max(HEADER_LEN), 0);
         bytes
     }
@@ -37,7 +39,7 @@ impl ProbePacket {
         let number = u64::from_be_bytes(rest.get(..8)?.try_into().ok()?);
         match kind {
             b'?' => Some(Self::Request(number)),
-            b'!' => Some(Self::Reply(number)),
+            b'!' => Some(Self::Reply(number, rest.get(8) == Some(&1))),
             _ => None,
         }
     }
@@ -49,7 +51,11 @@ mod tests {
 
     #[test]
     fn packets_round_trip() {
-        for packet in [ProbePacket::Request(7), ProbePacket::Reply(u64::MAX)] {
+        for packet in [
+            ProbePacket::Request(7),
+            ProbePacket::Reply(u64::MAX, false),
+            ProbePacket::Reply(1, true),
+        ] {
             let bytes = packet.encode(SMALL_LEN);
             assert_eq!(
                 (bytes.len(), ProbePacket::parse(&bytes)),

@@ -82,7 +82,7 @@ async fn detects_a_broken_tunnel() {
             let Some(ProbePacket::Request(number)) = ProbePacket::parse(&buffer[..length]) else {
                 continue;
             };
-            let reply = ProbePacket::Reply(number).encode(length);
+            let reply = ProbePacket::Reply(number, false).encode(length);
             host.send_to(&reply, from).await.expect("the reply is sent");
         }
     });

@@ -155,6 +155,7 @@ async fn run(
                                `systemctl restart docker`";
                 status.problems.push(problem.to_owned());
             }
+            probes.set_blocked(status.blocked);
             let failing_hosts = probes.unhealthy_hosts();
             // Listing whole tables can be slow, so do it only while probes fail.
             if !failing_hosts.is_empty()
