@@ -24,6 +24,7 @@ use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
 use crate::seen::{REPORT_POLL_MS, Seen, SeenNode, SessionState};
+use crate::state::predicates::{is_engine_grace, is_engine_silent};
 use crate::state::{Change, State, Transaction};
 use crate::step::ReconcileStep;
 
@@ -213,16 +214,20 @@ fn evaluate(state: &State, node: &Node, session: Option<&SeenNode>, seen: &Seen,
     }
 }
 
-/// Adds a node's wake-up time to `step`, and a status change if its state differs from the stored one.
+/// Adds a node's wake-up time to `step`, and a status change if its state changes, or its Engine's grace period starts
+/// or ends.
 fn record(step: &mut ReconcileStep, node: &Node, liveness: Liveness, now: Timestamp) {
     if let Some(at) = liveness.wake_at {
         step.wake_by(at);
     }
-    if liveness.state != node.status.state {
+    let is_new_state = liveness.state != node.status.state;
+    if is_new_state || is_engine_grace(liveness.state, liveness.reason.as_ref()) != is_engine_silent(node) {
         let mut status = node.status.clone();
         status.state = liveness.state;
-        status.since = now;
         status.reason = liveness.reason;
+        if is_new_state {
+            status.since = now;
+        }
         let mut transaction = Transaction::new();
         transaction.change(Change::NodeStatus {
             node: node.id,
@@ -292,7 +297,11 @@ fn evaluate_with_session(
     // The agent is alive, but its Engine is not responding.
     let engine_deadline = unresponsive_since + policy.engine_grace_ms;
     if now < engine_deadline {
-        return unchanged(node, Some(deadline.min(engine_deadline)));
+        return Liveness {
+            state: node.status.state,
+            reason: Some(Reason::Other("its Docker Engine does not respond".to_owned())),
+            wake_at: Some(deadline.min(engine_deadline)),
+        };
     }
     let duration = match policy.engine_grace_ms {
         0 if node.status.reason == Some(Reason::HostRebooted) => "since the host's boot".to_owned(),
@@ -354,7 +363,7 @@ fn reconnect_deadline(seen: &Seen, policy: HeartbeatPolicy) -> Timestamp {
 fn unchanged(node: &Node, wake_at: Option<Timestamp>) -> Liveness {
     Liveness {
         state: node.status.state,
-        reason: None,
+        reason: node.status.reason.clone(),
         wake_at,
     }
 }

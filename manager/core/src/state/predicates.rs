@@ -7,6 +7,7 @@ use shoal_proto::level;
 use shoal_proto::object::data::{DataMount, Storage};
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::overlap::{Handover, TaskTraits};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState, awaits_next_run};
 use shoal_proto::object::update::{RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy};
@@ -17,6 +18,16 @@ use super::State;
 /// Returns whether a node or its Docker Engine is down.
 pub fn is_lost(node: &Node) -> bool {
     matches!(node.status.state, NodeState::Down | NodeState::EngineDown)
+}
+
+/// Returns whether a ready node's Engine does not respond. The node keeps its tasks for the grace period.
+pub fn is_engine_silent(node: &Node) -> bool {
+    is_engine_grace(node.status.state, node.status.reason.as_ref())
+}
+
+/// Returns whether a node's state and reason mark its Engine's grace period. A ready node has a message in no other case.
+pub(crate) fn is_engine_grace(state: NodeState, reason: Option<&Reason>) -> bool {
+    state == NodeState::Ready && matches!(reason, Some(Reason::Other(_)))
 }
 
 /// Returns whether a node's agent is too old to encrypt the traffic between nodes.

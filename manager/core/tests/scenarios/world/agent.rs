@@ -302,7 +302,7 @@ impl World {
         };
         self.seen.session_opened(node.id, session, epoch, self.now);
         let mut status = node.status.clone();
-        status.state = NodeState::Ready;
+        (status.state, status.reason) = (NodeState::Ready, None);
         status.epoch = epoch;
         status.since = self.now;
         let mut transaction = Transaction::new();
