@@ -20,6 +20,7 @@ use super::rules::{digest, has_reservation, is_active, may_return, replica_set};
 use super::{Transition, newly_placed};
 use crate::scheduler::spread::label_value;
 use crate::state::State;
+use crate::state::predicates::is_engine_silent;
 
 /// Invariant 20: a zone that received a task is at most `max_skew` tasks ahead of every other eligible zone.
 /// A zone is one value of the label in the first spread preference.
@@ -90,6 +91,7 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
             let is_better = |other: &&Arc<Node>| {
                 count(other) + 2 <= count(node)
                     && !has_failed(before, service, other.id)
+                    && !is_engine_silent(other)
                     && is_feasible(after, task, other)
                     && !may_be_claimed(before, task, other.id)
             };
