@@ -36,7 +36,7 @@ use crate::orchestrator::{connection_drain, listen, promote_placed, reconcile};
 use crate::scheduler::retry::{self, RetryTriggers};
 use crate::scheduler::{self, NodeCache};
 use crate::seen::{RollCalls, Seen};
-use crate::state::predicates::{is_global, is_lost};
+use crate::state::predicates::{is_engine_silent, is_global, is_lost};
 use crate::state::{ObjectKey, State};
 use crate::step::ReconcileStep;
 
@@ -109,6 +109,7 @@ fn is_same_for_scheduling(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> b
     };
     old.plan == new.plan
         && old.status.state == new.status.state
+        && is_engine_silent(old) == is_engine_silent(new)
         && old.status.addr == new.status.addr
         && old.status.description == new.status.description
 }

@@ -5,9 +5,9 @@
 //!
 //! 1. **Filter** (`filter`): exclude nodes that are unavailable, fail a constraint, lack a required
 //!    volume, resource or host port, or hold a service to stay apart from (`separation`).
-//! 2. **Rank** (`spread`): spread over the placement preferences, then prefer nodes without repeated
-//!    failures, with the fewest replicas of the service, and with the fewest tasks overall. Ties go to the
-//!    lowest node id, so placement is deterministic.
+//! 2. **Rank** (`spread`): spread over the placement preferences, then prefer nodes with a responsive
+//!    Engine and without repeated failures, with the fewest replicas of the service, and with the fewest tasks
+//!    overall. Ties go to the lowest node id, so placement is deterministic.
 //! 3. **Assign** (`place`): allocate addresses and generic resources, record volumes, and write the task to
 //!    the draft.
 //!

@@ -22,6 +22,7 @@ use super::claims::{ClaimKind, SlotClaim};
 use super::generic::{self, Inventory};
 use super::rejections::is_among_last_failures;
 use crate::state::State;
+use crate::state::predicates::is_engine_silent;
 use crate::vec_map::VecMap;
 
 /// Time for which a task failure counts against its node. Same as in Swarm.
@@ -459,7 +460,7 @@ impl NodeView {
     }
 
     /// Returns the number of recent failures of this service and template on the node, or zero if it is below
-    /// the threshold.
+    /// the threshold. A node whose Engine does not respond has the highest penalty.
     pub fn failure_penalty(
         &self,
         state: &State,
@@ -467,6 +468,9 @@ impl NodeView {
         digest: Digest,
         now: Timestamp,
     ) -> usize {
+        if is_engine_silent(&self.node) {
+            return usize::MAX;
+        }
         let failures = self.failures.get(&(service, digest)).into_iter().flatten();
         let in_window = failures.filter(|(time, _)| now.ms_since(*time) < FAILURE_WINDOW_MS);
         if in_window.clone().count() < FAILURE_THRESHOLD {

@@ -15,6 +15,8 @@ use shoal_proto::time::Timestamp;
 
 use super::{HeartbeatPolicy, LivenessCache, SessionStart, decide, start_session};
 use crate::fixture::Fixture;
+use crate::ids::IdSource;
+use crate::leader::Leader;
 use crate::seen::{EngineHealth, Seen};
 use crate::state::Change;
 
@@ -346,6 +348,30 @@ fn engine_of_a_rebooted_host_gets_no_grace_period() {
     seen.set_engine_health(node, session, EngineHealth::Unresponsive, fixture.now)
         .unwrap();
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::EngineDown);
+}
+
+#[test]
+fn node_keeps_its_tasks_but_gets_no_new_ones_while_its_engine_is_silent() {
+    let (mut fixture, node, mut seen) = one_node();
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, EPOCH, fixture.now);
+    let mut leader = Leader::new(IdSource::from_seed(2));
+    fixture.service("first", 1);
+    fixture.settle(&mut leader);
+    fixture.node();
+    for (health, name, tasks) in [
+        (EngineHealth::Unresponsive, "second", 1),
+        (EngineHealth::Responsive, "third", 2),
+    ] {
+        seen.set_engine_health(node, session, health, fixture.now)
+            .unwrap();
+        assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+        assert!(decide(&fixture.state, &seen, fixture.now).transactions.is_empty());
+        fixture.service(name, 2);
+        fixture.settle(&mut leader);
+        let running = fixture.running_on().into_iter().filter(|id| *id == node);
+        assert_eq!(running.count(), tasks, "{health:?}");
+    }
 }
 
 #[test]
