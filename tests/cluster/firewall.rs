@@ -90,6 +90,10 @@ networks: {default: {enable_ipv6: true}}
     let [ufw, nftables, open] = [1, 2, 3].map(|number| cluster.bed.host(number));
     ufw.put("/root/compose.yaml", STACK)?;
     let deploy = || ufw.sh("shoal stack deploy --resolve-image never -c compose.yaml shop 2>&1");
+    // The deploy must get the verdict of a firewall that has only just started.
+    ufw.sh("ufw disable")?;
+    ufw.wait_sh("no gate", TIMEOUT, "! nft list tables | grep shoal-gate")?;
+    ufw.sh("ufw --force enable")?;
     let output = deploy()?;
     assert!(
         output.contains("port 5432/tcp is open to everyone on h3:"),

@@ -1,13 +1,14 @@
 //! Queries the nodes for the published ports that their firewalls close, and words the result.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
 use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::short_list;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
-use shoal_proto::object::node::Node;
+use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::port_set::{ClosedPorts, PortRange, PortSet};
 use shoal_proto::object::service::{HostPort, ServiceSpec, TaskTemplate};
 use shoal_proto::{level, wire};
@@ -15,6 +16,9 @@ use shoal_proto::{level, wire};
 use crate::api::Api;
 use crate::dispatcher::{AgentRequest, AgentResponse};
 
+/// Time limit for a node's verdict. After a change of its firewall, the agent waits for the rules to settle and repairs its
+/// own, in up to two passes.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of nodes that a message names.
 const NAMED_MAX: usize = 5;
 /// The start of a command that opens a port in the forward rules of ufw-docker, from which no port is exempt.
@@ -31,7 +35,7 @@ pub(super) struct Screening {
     screened: Vec<(String, PortSet)>,
     /// The ports of the nodes that have given no verdict.
     unknown: PortSet,
-    /// The connected nodes that did not respond in time.
+    /// The ready nodes that did not respond in time.
     slow: Vec<String>,
     /// The nodes that responded without a verdict: their agent is too old, or cannot apply their firewall.
     unscreened: Vec<String>,
@@ -110,19 +114,25 @@ impl Screening {
         let nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
         let queries = ports_by_node(&nodes, ports, templates);
         let queries = queries.into_iter().map(async |(node, name, ports)| {
-            let request = look_for(&ports);
-            let query = api.dispatcher.query_agent(node, request);
-            let query = OptionFuture::from(api.dispatcher.sessions.is_open(node).then_some(query));
+            let query = api
+                .dispatcher
+                .request_with_timeout(node, look_for(&ports), VERDICT_TIMEOUT);
+            // A ready node may be between two sessions.
+            let is_due = api.dispatcher.sessions.is_open(node)
+                || state
+                    .node(node)
+                    .is_some_and(|node| node.status.state == NodeState::Ready);
+            let query = OptionFuture::from(is_due.then_some(query));
             (name, query.await, ports)
         });
         let mut screening = Self::default();
         for (name, response, ports) in join_all(queries).await {
-            screening.add_response(name, response.map(Result::ok), &ports);
+            screening.add_response(name, response.map(|result| result.ok().flatten()), &ports);
         }
         screening
     }
 
-    /// `response` is `None` if the node is not connected, and `Some(None)` if the query failed.
+    /// `response` is `None` if the node is down, and `Some(None)` if the query failed.
     fn add_response(
         &mut self,
         node: String,
@@ -181,7 +191,7 @@ impl Screening {
         self.messages(bypass).into_iter().chain(unknown).collect()
     }
 
-    /// Names the connected nodes that have given no verdict. A node that is down has its own alarm.
+    /// Names the ready nodes that have given no verdict. A node that is down has its own alarm.
     fn missing_verdicts(&self, bypass: &PortSet) -> Vec<String> {
         let slow = (!self.slow.is_empty()).then(|| {
             let nodes = short_list(self.slow.clone(), NAMED_MAX);
