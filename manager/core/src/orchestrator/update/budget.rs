@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Slot, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
-use shoal_proto::object::update::{FailureAction, UpdatePolicy};
+use shoal_proto::object::update::{FailureAction, RolloutDirection, UpdatePolicy};
 
 use super::{RolloutProgress, is_update_replacement};
 use crate::draft::Draft;
@@ -183,10 +183,15 @@ impl<'a> RolloutProgress<'_, 'a> {
             text::slot_name(scope.state, scope.service.id, *slot),
             &scope.service.name,
         );
-        let kind = text::rollout_kind(scope.service.rollout.as_ref()?.direction);
+        let direction = scope.service.rollout.as_ref()?.direction;
+        let kind = text::rollout_kind(direction);
+        let undo = match direction {
+            RolloutDirection::Rollback => String::new(),
+            RolloutDirection::Update => format!(" roll back with `shoal service update --abort {name}`,"),
+        };
         Some(Reason::Other(format!(
-            "waiting for {slot} to stay up; or risk an outage with `shoal service update --{kind}-failure-action \
-             continue {name}`"
+            "waiting for {slot} to stay up;{undo} or risk an outage with `shoal service update \
+             --{kind}-failure-action continue {name}`"
         )))
     }
 
