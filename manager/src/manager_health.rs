@@ -30,11 +30,11 @@ pub(crate) fn reports(
     let report = |manager: &RaftMember| {
         let (id, node) = (manager.raft_id, node_of(state, manager));
         let name = node.map_or_else(|| manager.node.clone(), |node| node.name().into_owned());
-        let down = |reason: String, duration: Duration| {
+        let ago = |duration: Duration| {
             let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-            let since = Timestamp::from_ms(now.as_ms().saturating_sub(duration_ms));
-            Some(HealthState::Down.with_reason(reason, since))
+            Timestamp::from_ms(now.as_ms().saturating_sub(duration_ms))
         };
+        let down = |reason: String, duration| Some(HealthState::Down.with_reason(reason, ago(duration)));
         let failure = if raft.is_reverted(id) {
             down(REVERTED.to_owned(), raft.time_since_response(id))
         } else if !raft.is_reachable(id) {
@@ -52,7 +52,11 @@ pub(crate) fn reports(
         } else {
             supervisor.problem(now).filter(|_| id == raft.id())
         };
-        ManagerReport { name, failure }
+        ManagerReport {
+            name,
+            failure,
+            readmitted_at: raft.readmitted_for(id).map(ago),
+        }
     };
     raft.members().voters.iter().map(report).collect()
 }

@@ -394,10 +394,10 @@ fn rejects_a_corrupt_log_and_prints_remedies(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A follower returns with an older copy of its directory. It catches up, and then makes a quorum with the leader.
+/// A follower returns with an older copy of its directory. It catches up, a notification names it, and it then makes a
+/// quorum with the leader.
 ///
-/// While the third manager is down, the same copy cannot catch up, and the status and a client both report that. No
-/// notification can follow: a message needs a quorum, and a quorum ends the fault.
+/// While the third manager is down, the same copy cannot catch up, and the status and a client both report that.
 fn follower_with_an_older_copy_of_its_data_catches_up(cluster: &Cluster) -> Result<()> {
     let leader = cluster.bed.host(cluster.leader()?);
     let follower = cluster.bed.host(leader.number() % 3 + 1);
@@ -407,15 +407,24 @@ fn follower_with_an_older_copy_of_its_data_catches_up(cluster: &Cluster) -> Resu
             "set -e; systemctl stop shoal-manager; {command}; systemctl start shoal-manager"
         ))
     };
+    let receiver = Receiver::start(&cluster.bed)?;
+    leader.sh(&format!("shoal notify add old-data {}", receiver.url("old-data")))?;
     while_stopped("cp -a /var/lib/shoal/manager /root/older")?;
     leader.sh("shoal config create after-copy /etc/hostname")?;
     let has_config = "shoal --stale config ls --format json | grep after-copy";
     follower.wait_sh("the config", TIMEOUT, has_config)?;
+    // The follower can apply an entry before the leader has its acknowledgement, which a later entry proves.
+    leader.sh("shoal config create later /etc/hostname")?;
+    follower.wait_sh("the later config", TIMEOUT, "shoal --stale config inspect later")?;
     let revert = "rm -r /var/lib/shoal/manager; cp -a /root/older /var/lib/shoal/manager";
     while_stopped(revert)?;
     let began = Instant::now();
     follower.wait_sh("the forgotten config", TIMEOUT, has_config)?;
     print_delay("old data: repair", began);
+    let title = format!("storage {} failed", follower.name());
+    receiver.wait_item("old-data", &title, "an older copy of its data")?;
+    print_delay("old data: notification", began);
+    leader.sh("shoal notify rm old-data")?;
 
     other.sh("systemctl stop shoal-manager")?;
     leader.wait_sh("a write", TIMEOUT, "shoal config rm after-copy")?;

@@ -51,6 +51,9 @@ async fn reverted_follower_is_down_until_a_quorum_works_without_it() {
     group.hosts[other].start().await.unwrap();
     assert_eq!(group.converged().await, ["forgotten"]);
     eventually("all managers work", || tolerance(&raft) == Some(1)).await;
+    let mut readmitted = current_reports(&raft);
+    readmitted.retain(|report| report.readmitted_at.is_some());
+    assert_matches!(&readmitted[..], [report] if report.name == group.hosts[follower].name);
     group.stop().await;
 }
 

@@ -30,6 +30,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without progress after which a follower that lacks entries counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 
+/// How long a readmission is reported, so that a notification follows.
+const READMISSION_NOTICE: Duration = Duration::from_secs(60);
+
 /// The leader's record of each follower in the current term, by Raft id.
 #[derive(Default)]
 pub(crate) struct Followers(Mutex<BTreeMap<u64, Follower>>);
@@ -39,6 +42,7 @@ struct Follower {
     /// The highest index that the follower has acknowledged.
     acknowledged: Option<u64>,
     is_reverted: bool,
+    readmitted_at: Option<Instant>,
     /// Since when the follower has lacked entries without storing any.
     behind_since: Option<Instant>,
 }
@@ -79,6 +83,12 @@ impl RaftHandle {
     /// the leader knows.
     pub(crate) fn is_reverted(&self, raft_id: u64) -> bool {
         self.inner.links.followers.is_reverted(raft_id)
+    }
+
+    /// Returns the age of a follower's readmission, if that is recent. Only the leader knows.
+    pub(crate) fn readmitted_for(&self, raft_id: u64) -> Option<Duration> {
+        let at = self.inner.links.followers.lock().get(&raft_id)?.readmitted_at?;
+        Some(at.elapsed()).filter(|elapsed| *elapsed < READMISSION_NOTICE)
     }
 
     /// Returns for how long a stalled follower has stored no entry. Only the leader knows.
@@ -137,6 +147,14 @@ async fn readmit_reverted(raft: &RaftHandle) {
     }
     for manager in reverted {
         tracing::warn!(%manager, "a manager has returned with an older copy of its data; sending it the missing entries");
-        raft.inner.links.followers.lock().remove(&manager.raft_id);
+        let readmitted = Follower {
+            readmitted_at: Some(Instant::now()),
+            ..Follower::default()
+        };
+        raft.inner
+            .links
+            .followers
+            .lock()
+            .insert(manager.raft_id, readmitted);
     }
 }

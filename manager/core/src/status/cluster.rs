@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Updating};
 use shoal_proto::object::health::{Health, Problem};
+use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
 use crate::text;
@@ -15,6 +16,8 @@ pub struct ManagerReport {
     pub name: String,
     /// `down` if the manager cannot store log entries, and `degraded` if its clock is wrong or its background work fails.
     pub failure: Option<Health>,
+    /// When the manager was readmitted with an older copy of its data, if that is recent.
+    pub readmitted_at: Option<Timestamp>,
 }
 
 impl ManagerReport {

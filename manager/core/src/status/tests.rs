@@ -37,6 +37,7 @@ fn managers(working: usize, voters: usize) -> Vec<ManagerReport> {
     let report = |number| ManagerReport {
         name: format!("m{number}"),
         failure: (number >= working).then(|| Down.with_reason("unreachable", Default::default())),
+        readmitted_at: None,
     };
     (0..voters).map(report).collect()
 }

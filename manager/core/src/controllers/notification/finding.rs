@@ -33,6 +33,7 @@ pub(super) const ROUTE: &str = "route";
 pub(super) const BACKUP: &str = "backup";
 const PRUNING: &str = "pruning";
 pub(super) const RETENTION: &str = "retention";
+const STORAGE: &str = "storage";
 const NOTIFIER: &str = "notifier";
 pub(super) const JOB: &str = "job";
 pub(super) const DEPLOY: &str = "deploy";
@@ -111,6 +112,20 @@ fn protection(series: &BackupSeries) -> Option<Finding> {
     })
 }
 
+/// Returns the finding for a manager that had old data. The quorum that a message needs has already repaired it.
+fn reversion(manager: &ManagerReport) -> Option<Finding> {
+    let reason = "its manager returned with an older copy of its data, and the leader has sent it the missing entries: unless \
+                  you restored the host from a snapshot, check its disk";
+    Some(Finding {
+        subject: subject(STORAGE, &manager.name),
+        severity: Severity::Failed,
+        since: manager.readmitted_at?,
+        reason: reason.to_owned(),
+        full_reason: reason.to_owned(),
+        node: None,
+    })
+}
+
 impl Survey<'_> {
     fn status(&self) -> StatusEvaluator<'_> {
         StatusEvaluator::new(self.state, self.now)
@@ -141,6 +156,7 @@ impl Survey<'_> {
                 .active_backup_series()
                 .filter_map(|series| protection(series)),
         );
+        findings.extend(self.managers.iter().filter_map(reversion));
         findings.sort_by_key(|finding| (!finding.is_dead_node(), finding.severity));
         // Two nodes may have the same name.
         let mut subjects = BTreeSet::new();

@@ -76,6 +76,7 @@ impl Watched {
         watched.managers.push(ManagerReport {
             name: "n1".to_owned(),
             failure: None,
+            readmitted_at: None,
         });
         (watched, node)
     }

@@ -34,6 +34,15 @@ fn dead_leader_is_one_message_and_its_return_is_another() {
 }
 
 #[test]
+fn manager_that_had_old_data_is_one_message() {
+    let (mut watched, _) = Watched::with_database();
+    watched.managers[0].readmitted_at = Some(watched.fixture.now);
+    assert_eq!(watched.pass(60), ["storage n1 failed"]);
+    watched.managers[0].readmitted_at = None;
+    assert_eq!(watched.pass(120), NOTHING);
+}
+
+#[test]
 fn silent_engine_is_notified_and_does_not_hasten_the_message_about_a_dead_node() {
     let with_silent_engine = || {
         let mut watched = Watched::new();
