@@ -138,6 +138,9 @@ impl Dispatcher {
             seen.set_heartbeat_period(node, session, period_ms)?;
             seen.set_faults(node, &faults, clock_offset_ms, now);
             seen.set_encryption_proof(node, proof);
+            if let Some(node) = state.node(node) {
+                seen.note_description(node, now);
+            }
             Ok::<_, SeenError>(same_period)
         });
         // `recorded` is `None` on a follower, and an error for a session that has been replaced.

@@ -13,6 +13,7 @@ use imbl::ordmap::DiffItem;
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::ingress::IngressReport;
 use shoal_proto::net::probe::{EncryptionProof, PathFault};
+use shoal_proto::object::node::Node;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
@@ -270,6 +271,11 @@ impl Seen {
         if self.is_reporting(node) {
             self.faults.record(node, paths, clock_offset_ms, now);
         }
+    }
+
+    /// Records at a heartbeat whether the node's stored description lists a problem.
+    pub fn note_description(&mut self, node: &Node, now: Timestamp) {
+        self.faults.record_description(node, now);
     }
 
     /// Records the proof in a heartbeat of the node's current session, after its faults.

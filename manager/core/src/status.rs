@@ -129,6 +129,7 @@ impl<'a> StatusEvaluator<'a> {
             .description
             .as_ref()
             .and_then(|description| description.host_problems.first());
+        let listed_since = self.listed_problem_since(node);
         self.unknown_if_stale(match (status.state, node.full_disk(), network_problem) {
             (NodeState::Down | NodeState::EngineDown, ..) => {
                 let reason = status
@@ -142,15 +143,15 @@ impl<'a> StatusEvaluator<'a> {
             }
             (_, Some(path), _) => Degraded.with_reason(
                 format!("the disk containing {path} is full, so the node accepts no new tasks"),
-                since,
+                listed_since,
             ),
             (_, _, Some(problem)) => {
-                Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), since)
+                Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), listed_since)
             }
             _ => match (node.plan.removing_since, self.host_fault(node.id), host_problem) {
                 (Some(since), ..) => Updating.with_reason("it is being removed", since),
                 (None, Some(fault), _) => Degraded.with_reason(fault, self.host_fault_since(node.id)),
-                (None, None, Some(problem)) => Degraded.with_reason(problem.clone(), since),
+                (None, None, Some(problem)) => Degraded.with_reason(problem.clone(), listed_since),
                 (None, None, None) if self.is_half_joined(node) => {
                     let remedy = "join it again, or remove it with `shoal node rm`";
                     Degraded.with_reason(format!("its join has not finished: {remedy}"), since)

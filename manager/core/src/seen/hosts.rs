@@ -7,6 +7,7 @@ use imbl::OrdMap;
 use shoal_proto::id::NodeId;
 use shoal_proto::limits::CLOCK_TOLERANCE_MS;
 use shoal_proto::net::probe::{ConnectivityProblem, EncryptionProof, PathFault};
+use shoal_proto::object::node::Node;
 use shoal_proto::time::Timestamp;
 
 /// The faults in the last heartbeat of each open session.
@@ -18,6 +19,8 @@ pub(crate) struct HostFaults {
     pub(crate) clock_offsets_ms: OrdMap<NodeId, i64>,
     /// When a node began to report either.
     pub(crate) since: OrdMap<NodeId, Timestamp>,
+    /// When a node's description began to list a problem of its host or its network.
+    pub(crate) listed_since: OrdMap<NodeId, Timestamp>,
     /// The paths that a node has yet to prove, while the cluster waits to encrypt them.
     pub(crate) proofs: OrdMap<NodeId, EncryptionProof>,
 }
@@ -25,7 +28,7 @@ pub(crate) struct HostFaults {
 impl HostFaults {
     pub(super) fn record(&mut self, node: NodeId, paths: &[PathFault], clock_offset_ms: i64, now: Timestamp) {
         let since = self.since.get(&node).copied().unwrap_or(now);
-        self.forget(node);
+        self.forget_heartbeat(node);
         if !paths.is_empty() {
             let problems = paths.iter().map(|fault| (fault.node, fault.problem));
             self.paths.insert(node, problems.collect());
@@ -38,7 +41,23 @@ impl HostFaults {
         }
     }
 
+    pub(super) fn record_description(&mut self, node: &Node, now: Timestamp) {
+        let lists_problem = node.status.description.as_ref().is_some_and(|description| {
+            !(description.network_problems.is_empty() && description.host_problems.is_empty())
+        });
+        if lists_problem || node.full_disk().is_some() {
+            self.listed_since.entry(node.id).or_insert(now);
+        } else {
+            self.listed_since.remove(&node.id);
+        }
+    }
+
     pub(super) fn forget(&mut self, node: NodeId) {
+        self.listed_since.remove(&node);
+        self.forget_heartbeat(node);
+    }
+
+    fn forget_heartbeat(&mut self, node: NodeId) {
         self.paths.remove(&node);
         self.since.remove(&node);
         self.proofs.remove(&node);

@@ -8,7 +8,7 @@ use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::level::VERSION;
 use shoal_proto::limits::CLOCK_TOLERANCE_MS;
 use shoal_proto::net::probe::ConnectivityProblem;
-use shoal_proto::object::node::NodeState;
+use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
@@ -61,6 +61,18 @@ impl StatusEvaluator<'_> {
             .and_then(|seen| seen.faults.since.get(&node).or(seen.faults.since.values().min()));
         self.engine_silent_since(node)
             .or(since.copied())
+            .unwrap_or(self.now)
+    }
+
+    /// Returns when a node's description began to list a problem. Only the leader knows, from the next heartbeat on.
+    pub(super) fn listed_problem_since(&self, node: &Node) -> Timestamp {
+        let Some(seen) = self.seen.filter(|seen| seen.is_reporting(node.id)) else {
+            return node.status.since;
+        };
+        seen.faults
+            .listed_since
+            .get(&node.id)
+            .copied()
             .unwrap_or(self.now)
     }
 
@@ -238,6 +250,25 @@ mod tests {
         seen.set_engine_health(node, session, EngineHealth::Responsive, began + 10_000)
             .unwrap();
         assert!(after(&seen, 10_000).is_empty());
+    }
+
+    #[test]
+    fn problem_in_a_description_dates_from_its_first_report() {
+        let mut fixture = Fixture::new();
+        let (node, began) = (fixture.node(), fixture.now + 60_000);
+        let (mut seen, session) = (Seen::new(fixture.now), SessionId::new(fixture.now, 1));
+        seen.session_opened(node, session, 1, fixture.now);
+        let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
+        status.description.as_mut().unwrap().network_problems = vec!["a rule drops traffic".to_owned()];
+        fixture.change(Change::NodeStatus { node, status });
+        let stored = fixture.state.node(node).unwrap();
+        for now in [began, began + 2_000] {
+            seen.heartbeat(node, session, 0, now).unwrap();
+            seen.set_faults(node, &[], 0, now);
+            seen.note_description(stored, now);
+            let status = StatusEvaluator::new(&fixture.state, now).with_sessions(Some(&seen));
+            assert_eq!(status.node(stored).since, began);
+        }
     }
 
     #[test]
