@@ -114,6 +114,12 @@ impl Bench {
         self.ring.push(applied.index, Default::default(), applied.events);
     }
 
+    /// Returns to an earlier state.
+    pub(crate) fn rewind(&mut self, state: State) {
+        self.ring = EventRing::new(state.index(), WATCH_EVENTS_MAX);
+        self.state = state;
+    }
+
     /// Returns the events after `index`.
     pub(crate) fn events_since(&self, index: u64) -> Vec<StateEvent> {
         match self.ring.since(index, &WatchFilter::default()) {

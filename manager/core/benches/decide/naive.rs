@@ -53,20 +53,16 @@ impl NaiveScheduler {
         naive
     }
 
-    /// Records the placements of one round, and asserts that the sampled ones match the brute-force choice.
-    pub(crate) fn check_round(&mut self, state: &State, round: &[TaskId]) {
-        let mut tasks: Vec<&Arc<Task>> = round.iter().filter_map(|id| state.task(*id)).collect();
-        // The scheduler places tasks in this order.
-        tasks.sort_by_key(|task| task.plan.service);
-        for task in tasks {
-            if self.placed.is_multiple_of(self.sample_interval) {
-                let template = state.template_of(task).expect("a task has a revision");
-                let expected = self.choose(template);
-                assert_eq!(task.plan.node, expected, "task {} of {template:?}", task.id);
-            }
-            self.placed += 1;
-            self.account_for(state, task);
+    /// Records a placement. If it is sampled, asserts that it matches the brute-force choice.
+    pub(crate) fn check(&mut self, state: &State, task: TaskId) {
+        let task = state.task(task).expect("the task exists");
+        if self.placed.is_multiple_of(self.sample_interval) {
+            let template = state.template_of(task).expect("a task has a revision");
+            let expected = self.choose(template);
+            assert_eq!(task.plan.node, expected, "task {} of {template:?}", task.id);
         }
+        self.placed += 1;
+        self.account_for(state, task);
     }
 
     /// Returns the number of placements compared so far.

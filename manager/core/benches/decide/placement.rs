@@ -66,7 +66,7 @@ pub(crate) fn unschedulable(nodes: usize) -> Vec<Row> {
         template.resources.reservations.nano_cpus = 1_000 * CORE;
     }
     let tasks = single_task_services(&mut bench, templates);
-    let timings = place(&mut bench, &tasks, |_, _| {});
+    let timings = place(&mut bench, &tasks);
     let is_pending = |task: &TaskId| {
         bench
             .state
@@ -110,7 +110,7 @@ fn place_services(nodes: usize, spread: &[&str]) -> (Timings, usize) {
         );
         tasks.extend(bench.add_pending_tasks(&service));
     }
-    let timings = place(&mut bench, &tasks, |_, _| {});
+    let timings = place(&mut bench, &tasks);
     (timings, tasks.len())
 }
 
@@ -154,12 +154,23 @@ fn fill(bench: &mut Bench) {
     }
 }
 
-/// Places `tasks`, and checks a sample of the placements against the brute-force scheduler.
+/// Places `tasks`. Then places them again one at a time, because the scheduler reorders a round, and checks a sample of
+/// those placements against the brute-force scheduler.
 fn place_and_compare(bench: &mut Bench, tasks: &[TaskId]) -> Timings {
-    let mut naive = NaiveScheduler::new(&bench.state, tasks.len());
-    let timings = place(bench, tasks, |bench, round| {
-        naive.check_round(&bench.state, round)
-    });
+    let initial = bench.state.clone();
+    let timings = place(bench, tasks);
+    let (mut naive, mut nodes) = (
+        NaiveScheduler::new(&initial, tasks.len()),
+        NodeCache::new(&initial),
+    );
+    bench.rewind(initial);
+    for &task in tasks {
+        let mut draft = Draft::new(&bench.state, &mut bench.ids, bench.now);
+        scheduler::place(&mut draft, &mut nodes, &[task]);
+        let transactions = draft.into_transactions();
+        bench.apply(transactions);
+        naive.check(&bench.state, task);
+    }
     assert!(
         naive.compared() >= SAMPLES.min(tasks.len()),
         "only {} placements were compared",
@@ -168,8 +179,8 @@ fn place_and_compare(bench: &mut Bench, tasks: &[TaskId]) -> Timings {
     timings
 }
 
-/// Places `tasks`, calls `on_round` after each round, and checks the invariants at the end.
-fn place(bench: &mut Bench, tasks: &[TaskId], mut on_round: impl FnMut(&Bench, &[TaskId])) -> Timings {
+/// Places `tasks` in rounds, and checks the invariants at the end.
+fn place(bench: &mut Bench, tasks: &[TaskId]) -> Timings {
     let initial = bench.state.clone();
     let mut nodes = NodeCache::new(&initial);
     let (mut timings, mut events) = (Timings::default(), Vec::new());
@@ -184,7 +195,6 @@ fn place(bench: &mut Bench, tasks: &[TaskId], mut on_round: impl FnMut(&Bench, &
         bench.apply(transactions);
         timings.committed += start.elapsed();
         events.extend(bench.events_since(before.index()));
-        on_round(bench, round);
     }
     let violations = invariants::check(&Transition {
         before: &initial,
