@@ -10,7 +10,7 @@ use super::remedy::{NodeEdit, SuggestedChange};
 use super::resource::RESOURCE_KINDS;
 use super::{ExplainContext, Explanation, Fix, Issue, LISTED_MAX, generic, task, timeline};
 use crate::scheduler::needs_node;
-use crate::state::predicates::{is_drained, is_lost, is_unfinished};
+use crate::state::predicates::{is_drained, is_engine_silent, is_lost, is_unfinished};
 use crate::text;
 
 impl ExplainContext<'_> {
@@ -50,6 +50,12 @@ fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
     let reason = text::because(ctx.state, status.reason.as_ref());
     let availability = match (node.plan.removing_since, node.plan.availability) {
         (Some(at), _) => format!("its removal started {} ago", text::since(ctx.now, at)),
+        (None, Availability::Active) if node.full_disk().is_some() => {
+            "its disk is full, so it gets no new tasks".to_owned()
+        }
+        (None, Availability::Active) if is_engine_silent(node) => {
+            "its Engine does not respond, so new tasks go to other nodes if they can".to_owned()
+        }
         (None, Availability::Active) => "it accepts tasks".to_owned(),
         (None, Availability::Pause) => "it is paused, so it keeps its tasks but gets no new ones".to_owned(),
         (None, Availability::Drain) => "it is drained, so its tasks move elsewhere".to_owned(),

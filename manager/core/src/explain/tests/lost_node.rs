@@ -4,6 +4,7 @@
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::node::Availability;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::volume::Volume;
@@ -14,6 +15,7 @@ use crate::explain::{ExplainContext, Explanation};
 use crate::fixture::{Fixture, discard, volume_mount};
 use crate::ids::IdSource;
 use crate::scheduler::volumes::needed_volumes_on;
+use crate::state::Change;
 use crate::text;
 
 const BRING_BACK: &str = "bring node n1 back (check its host, shoal-agent and Docker Engine)";
@@ -69,6 +71,17 @@ fn task_on_a_down_node_is_unknown_in_every_explanation() {
             ("unknown", reason)
         );
     }
+}
+
+#[test]
+fn node_with_a_silent_engine_is_not_said_to_accept_tasks() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
+    status.reason = Some(Reason::Other("its Docker Engine does not respond".to_owned()));
+    fixture.change(Change::NodeStatus { node, status });
+    let summary = context(&fixture).explain_node(node).unwrap().summary;
+    assert!(summary.contains("new tasks go to other nodes"), "{summary}");
 }
 
 #[test]
