@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join_all};
+use futures::future::join_all;
 use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::short_list;
 use shoal_core::state::State;
@@ -35,7 +35,7 @@ pub(super) struct Screening {
     screened: Vec<(String, PortSet)>,
     /// The ports of the nodes that have given no verdict.
     unknown: PortSet,
-    /// The ready nodes that did not respond in time.
+    /// The live nodes that did not respond in time.
     slow: Vec<String>,
     /// The nodes that responded without a verdict: their agent is too old, or cannot apply their firewall.
     unscreened: Vec<String>,
@@ -114,25 +114,28 @@ impl Screening {
         let nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
         let queries = ports_by_node(&nodes, ports, templates);
         let queries = queries.into_iter().map(async |(node, name, ports)| {
+            let is_absent = |state: &State| {
+                let state = state.node(node).map(|node| node.status.state);
+                matches!(state, None | Some(NodeState::Unknown | NodeState::Down)).then_some(())
+            };
             let query = api
                 .dispatcher
                 .request_with_timeout(node, look_for(&ports), VERDICT_TIMEOUT);
-            // A ready node may be between two sessions.
-            let is_due = api.dispatcher.sessions.is_open(node)
-                || state
-                    .node(node)
-                    .is_some_and(|node| node.status.state == NodeState::Ready);
-            let query = OptionFuture::from(is_due.then_some(query));
-            (name, query.await, ports)
+            let response = tokio::select! {
+                biased;
+                () = api.store.wait_for(is_absent) => None,
+                result = query => Some(result.ok().flatten()),
+            };
+            (name, response, ports)
         });
         let mut screening = Self::default();
         for (name, response, ports) in join_all(queries).await {
-            screening.add_response(name, response.map(|result| result.ok().flatten()), &ports);
+            screening.add_response(name, response, &ports);
         }
         screening
     }
 
-    /// `response` is `None` if the node is down, and `Some(None)` if the query failed.
+    /// `response` is `None` if the node is down or has no agent, and `Some(None)` if the query failed.
     fn add_response(
         &mut self,
         node: String,
@@ -191,7 +194,7 @@ impl Screening {
         self.messages(bypass).into_iter().chain(unknown).collect()
     }
 
-    /// Names the ready nodes that have given no verdict. A node that is down has its own alarm.
+    /// Names the live nodes that have given no verdict. A node that is down has its own alarm.
     fn missing_verdicts(&self, bypass: &PortSet) -> Vec<String> {
         let slow = (!self.slow.is_empty()).then(|| {
             let nodes = short_list(self.slow.clone(), NAMED_MAX);
