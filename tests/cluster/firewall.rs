@@ -67,6 +67,42 @@ fn suggested_command<'a>(output: &'a str, text: &str) -> &'a str {
         .unwrap_or_else(|| panic!("no {text:?} in:\n{output}"))
 }
 
+/// Enables ufw after the agent has seen it disabled, so that the next deploy needs a new verdict.
+fn restart_ufw(host: &Host) -> Result<String> {
+    host.sh("ufw disable")?;
+    host.wait_sh("no gate", TIMEOUT, "! nft list tables | grep shoal-gate")?;
+    host.sh("ufw --force enable")
+}
+
+/// A node stays ready for 30 s after its agent has announced a stop.
+fn node_without_a_session_is_named(manager: &Host, host: &Host) -> Result<String> {
+    let plan = "shoal stack deploy --dry-run --resolve-image never -c compose.yaml shop 2>&1";
+    host.sh("systemctl stop shoal-agent")?;
+    let output = manager.sh(plan)?;
+    assert!(
+        output.contains("no response from h3 on whether a firewall"),
+        "{output}"
+    );
+    host.sh("systemctl start shoal-agent")?;
+    manager.wait_sh(
+        "every verdict",
+        TIMEOUT,
+        &format!("! {plan} | grep 'no response'"),
+    )
+}
+
+fn bypassing_port_is_open_and_named(
+    cluster: &Cluster,
+    ufw: &Host,
+    deploy: impl Fn() -> Result<String>,
+) -> Result<()> {
+    cluster.ok("cluster update --bypass-firewall-add 5432")?;
+    wait_reach(cluster, ufw.address(), 5432, true)?;
+    assert!(deploy()?.contains("port 5432/tcp is open to everyone, past the firewall of h1"));
+    cluster.ok("cluster update --bypass-firewall-rm 5432")?;
+    wait_reach(cluster, ufw.address(), 5432, false)
+}
+
 /// h1 has ufw, h2 has a ruleset of the nftables service, and h3 has no firewall.
 #[test]
 fn ufw_and_nftables_decide_who_reaches_a_published_port() -> Result<()> {
@@ -90,10 +126,8 @@ networks: {default: {enable_ipv6: true}}
     let [ufw, nftables, open] = [1, 2, 3].map(|number| cluster.bed.host(number));
     ufw.put("/root/compose.yaml", STACK)?;
     let deploy = || ufw.sh("shoal stack deploy --resolve-image never -c compose.yaml shop 2>&1");
-    // The deploy must get the verdict of a firewall that has only just started.
-    ufw.sh("ufw disable")?;
-    ufw.wait_sh("no gate", TIMEOUT, "! nft list tables | grep shoal-gate")?;
-    ufw.sh("ufw --force enable")?;
+    node_without_a_session_is_named(ufw, open)?;
+    restart_ufw(ufw)?;
     let output = deploy()?;
     assert!(
         output.contains("port 5432/tcp is open to everyone on h3:"),
@@ -111,12 +145,7 @@ networks: {default: {enable_ipv6: true}}
         "the port in host mode is open"
     );
 
-    // A port that bypasses the firewalls is open, and each deploy says so.
-    cluster.ok("cluster update --bypass-firewall-add 5432")?;
-    wait_reach(&cluster, ufw.address(), 5432, true)?;
-    assert!(deploy()?.contains("port 5432/tcp is open to everyone, past the firewall of h1"));
-    cluster.ok("cluster update --bypass-firewall-rm 5432")?;
-    wait_reach(&cluster, ufw.address(), 5432, false)?;
+    bypassing_port_is_open_and_named(&cluster, ufw, deploy)?;
 
     // A rule for other clients is the operator's choice, and gets no warning.
     ufw.sh("ufw allow from 192.0.2.0/24 to any port 5432:5433 proto tcp")?;
