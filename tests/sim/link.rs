@@ -82,7 +82,11 @@ impl World {
         self.agents[agent].last_upstream_at = at;
         if self.fault_chance(DUPLICATE_PERCENT) && !matches!(message, AgentMessage::Hello(_)) {
             self.coverage.count(CoveragePoint::AgentMessageDuplicated);
-            let duplicate_delay_ms = self.between(10, 8_000);
+            let mut duplicate_delay_ms = self.between(10, 8_000);
+            // The Engine's health has no version. It relies on the stream's order, so a copy cannot follow a later report.
+            if matches!(message, AgentMessage::Engine(..)) {
+                duplicate_delay_ms = 0;
+            }
             self.schedule_at(
                 at + duplicate_delay_ms,
                 Event::ToLeader(term, agent, message.clone()),
