@@ -2,7 +2,7 @@
 //! leaves no staging volume or helper container behind.
 //!
 //! A restore unpacks into a staging volume and swaps it with the target. The Engine reaches a volume's files
-//! through a temporary helper container, which has the label `io.shoal.carrier`.
+//! through a temporary helper container, whose label `io.shoal.carrier` names the volume.
 
 use std::assert_matches;
 
@@ -123,9 +123,12 @@ fn restore_is_exact_and_atomic() {
             .expect("restore");
         assert_eq!(run_in_volume("vol-db", DESCRIBE_FILES), before);
         assert_eq!(volume_names(), "vol-copy\nvol-db");
-        // `io.shoal.carrier` is the label of helper containers.
-        let helpers = shared().docker(&["ps", "-aq", "-f", "label=io.shoal.carrier"]);
-        assert_eq!(helpers, "", "no helper container remains");
+        // Other tests share the Engine, and have helper containers for their own volumes.
+        let helped = shared().docker(&["ps", "-a", "--format", r#"{{.Label "io.shoal.carrier"}}"#]);
+        assert!(
+            !helped.lines().any(|volume| volume.starts_with("vol-")),
+            "a helper container remains: {helped}"
+        );
 
         let missing = take_backup("vol-none", LiveBackup::Allowed).await.unwrap_err();
         assert_eq!(missing, VolumeError::Missing("vol-none".to_owned()));
