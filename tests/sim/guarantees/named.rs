@@ -164,4 +164,7 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("host-returns-rebooted-after-monitor-period", "nodes=1 replicas=1 start-first seed=21 deploy:slow wait:25 lose:1"),
     ("update-completes-as-rebooted-host-returns", "replicas=1 plain bind full seed=7 stackless respread deploy:new-port wait:5 lose:1"),
     ("rollback-while-no-task-listens", "unexposed unchecked deploy:slow deploy:crashes-late wait:45 rollback"),
+    ("drain-during-bad-canary", "nodes=3 replicas=3 canary seed=67 drain:2 deploy:broken"),
+    ("standby-ends-during-bad-preview", "blue-green deploy:new-port wait:25 deploy:new-port-crashes election"),
+    ("scale-down-removes-tolerated-slot", "nodes=3 replicas=3 migration delay=30 tolerate=40 deploy:broken wait:45 scale:down"),
 ];

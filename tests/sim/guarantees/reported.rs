@@ -8,6 +8,7 @@ use shoal_core::state::Proposal;
 use shoal_core::status::StatusEvaluator;
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::Cause;
+use shoal_proto::object::convergence::Convergence;
 use shoal_proto::object::health::Health;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::DeployState;
@@ -112,11 +113,15 @@ impl Trial<'_> {
             );
         }
         let (status, service) = (StatusEvaluator::new(&state, now), self.service());
-        let health = status.service(service).health.health;
+        let shown = status.service(service);
         let is_converged = match stack.and_then(|stack| stack.revisions.last()?.outcome.as_ref()) {
             Some(outcome) => outcome.state == DeployState::Converged,
-            None => self.update_state() == RolloutState::Completed && status.is_converged(service),
+            // The verdict that ends a client's wait.
+            None => status.progress(service, &shown).is_some_and(|progress| {
+                matches!(progress.state, Convergence::Converged | Convergence::RolledBack)
+            }),
         };
+        let health = shown.health.health;
         if (health.state, &health.reason) != (self.reported.health.state, &self.reported.health.reason) {
             self.log(|_| format!("  status: {health}"));
         }

@@ -136,11 +136,10 @@ impl Trial<'_> {
             .max_by_key(|other| other.task);
         let is_spoiler =
             |new: &&Replica| new.is_defective && new.version > stopped.version && !new.is_condemned;
-        let Some(successor) = successor
-            .filter(is_spoiler)
-            .filter(|_| !stopped.is_defective)
-            .cloned()
-        else {
+        // A move or an earlier release may have left the slot another good replica. Its own stop is checked.
+        let is_last_good = !stopped.is_defective
+            && !(self.serving()).any(|it| it.slot == stopped.slot && !it.is_defective && !it.is_condemned);
+        let Some(successor) = successor.filter(is_spoiler).filter(|_| is_last_good).cloned() else {
             return Ok(());
         };
         let settings = &self.service().settings;
@@ -202,7 +201,9 @@ impl Trial<'_> {
             let mut others = self.replicas.iter().filter(|other| other.slot != successor.slot);
             return others.any(|other| other.revision == successor.revision && self.is_known_crash(other));
         }
-        let tolerated = self.desired_replicas() * policy.max_failure_ratio_ppm as usize / 1_000_000;
+        // The spoilt slots were counted when the slot's turn came, and a scale-down since may have removed them.
+        let replicas = self.desired_replicas().max(successor.desired_replicas);
+        let tolerated = replicas * policy.max_failure_ratio_ppm as usize / 1_000_000;
         // If every host had a good replica, a slot is down only because its own host is gone.
         let good = self.serving().filter(|replica| !replica.is_defective).count();
         let was_full = self.case.room == Room::OnePerNode && good >= self.usable_hosts().count();

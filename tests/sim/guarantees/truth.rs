@@ -76,6 +76,8 @@ pub(super) struct Replica {
     pub(super) traffic: Traffic,
     /// The number of other slots that bad versions had taken down when the task was assigned.
     pub(super) spoilt_slots: usize,
+    /// The service's replica count at that time.
+    pub(super) desired_replicas: usize,
 }
 
 impl Trial<'_> {
@@ -278,6 +280,7 @@ impl Trial<'_> {
                 served_at: None,
                 traffic: Traffic::NotYet,
                 spoilt_slots: self.spoilt_slots(assigned.slot, version, assigned.revision),
+                desired_replicas: self.desired_replicas(),
             };
             self.log(|trial| format!("  {}: Assigned", trial.describe(&replica)));
             self.replicas.push(replica);
