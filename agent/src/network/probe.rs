@@ -312,10 +312,9 @@ impl Probes {
                 socket.send_to(&reply, from).await.ok();
             }
             Some(ProbePacket::Reply(number, is_blocked)) => {
-                let Some(peer) = self.history().peer_of(number) else {
+                let Some(peer) = self.history().record_reply(number, self.now_us()) else {
                     return;
                 };
-                self.history().record_reply(number, self.now_us());
                 let blocking = &mut lock(&self.0.blocks).peers;
                 match is_blocked {
                     true => blocking.insert(peer),

@@ -50,29 +50,19 @@ impl ProbeHistory {
         number
     }
 
-    /// Returns the peer from which a reply with this sequence number is due.
-    pub(super) fn peer_of(&self, number: u64) -> Option<NodeId> {
-        self.pending.get(&number).map(|(peer, _)| *peer)
-    }
-
-    /// Records a reply. Late, duplicate and unknown replies do not count. A path's first reply discards the probes before
-    /// it, because a peer that has just joined does not respond yet.
-    pub(super) fn record_reply(&mut self, number: u64, at_us: u64) {
-        let Some(key) = self.pending.remove(&number) else {
-            return;
-        };
-        let Some(probes) = self.probes.get_mut(&key) else {
-            return;
-        };
-        let Some(probe) = probes.iter_mut().find(|probe| probe.number == number) else {
-            return;
-        };
+    /// Records a reply and returns its sender. Late, duplicate and unknown replies do not count. A path's first reply discards
+    /// the probes before it, because a peer that has just joined does not respond yet.
+    pub(super) fn record_reply(&mut self, number: u64, at_us: u64) -> Option<NodeId> {
+        let key @ (peer, _) = self.pending.remove(&number)?;
+        let probes = self.probes.get_mut(&key)?;
+        let probe = probes.iter_mut().find(|probe| probe.number == number)?;
         let rtt_us = at_us.saturating_sub(probe.at_us);
         probe.rtt_us = (rtt_us <= TIMEOUT_MS * 1_000).then_some(rtt_us);
         if probe.rtt_us.is_some() && self.answered.insert(key) {
             probes.retain(|probe| probe.number >= number);
             self.pending.retain(|sent, path| *path != key || *sent > number);
         }
+        Some(peer)
     }
 
     /// Retains only the peers and paths that satisfy the predicate.

@@ -2,8 +2,8 @@
 
 /// Prefix of every packet. It also identifies the format version.
 const MAGIC: [u8; 8] = *b"shoal-p1";
-/// Length of the magic, the type byte and the sequence number.
-const HEADER_LEN: usize = MAGIC.len() + 1 + 8;
+/// Length of the magic, the type byte, the sequence number and the flag.
+const HEADER_LEN: usize = MAGIC.len() + 1 + 8 + 1;
 /// Payload length of a small probe.
 pub(super) const SMALL_LEN: usize = 64;
 /// Combined length of the IPv4 and UDP headers.
@@ -13,7 +13,7 @@ pub(super) const IP_UDP_HEADERS_LEN: usize = 28;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbePacket {
     Request(u64),
-    /// The flag is set if the sender's firewall drops connections to its tasks. It is the first byte of the padding.
+    /// The flag is set if the sender's firewall drops connections to its tasks.
     Reply(u64, bool),
 }
 
