@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::{SessionContext, convert};
 use crate::channel::send_if_changed;
 use crate::engine::EngineInfo;
+use crate::network::host::ipv4;
 
 /// Interval between polls.
 const PERIOD_MS: u64 = 10_000;
@@ -39,8 +40,34 @@ const CONTAINERD_CONFIG: &str = "/etc/containerd/config.toml";
 /// The latest node description, or `None` before the first poll.
 pub(super) type DescriptionReceiver = watch::Receiver<Option<NodeDescription>>;
 
-/// Rebuilds the description every `PERIOD_MS` and publishes it if it has changed.
+/// Keeps the published description up to date, until the agent stops or no receiver is left.
 pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<NodeDescription>>) {
+    tokio::select! {
+        () = poll(&context, &sender) => {}
+        () = follow_addresses(&context, &sender) => {}
+    }
+}
+
+/// Publishes a change of the host's addresses at once. Until the peers know a new address, the host's own connections from
+/// it to their published ports can fail.
+async fn follow_addresses(context: &SessionContext, sender: &watch::Sender<Option<NodeDescription>>) {
+    let (mut progress, mut known) = (context.agent.progress.clone(), None);
+    while progress.changed().await.is_ok() {
+        let addresses = progress.borrow_and_update().network.addresses.clone();
+        if std::mem::replace(&mut known, addresses) == known {
+            continue;
+        }
+        let description = sender.borrow().clone().map(|description| NodeDescription {
+            ipv4: ipv4::host_addresses(),
+            ipv6: context.node_info.ipv6.addresses(),
+            ..description
+        });
+        send_if_changed(sender, description);
+    }
+}
+
+/// Rebuilds the description every `PERIOD_MS` and publishes it if it has changed.
+async fn poll(context: &SessionContext, sender: &watch::Sender<Option<NodeDescription>>) {
     let mut info = EngineInfo::default();
     let mut outages = Vec::new();
     let mut unreadable = Vec::new();
@@ -51,11 +78,10 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
             Ok(Err(error)) => tracing::warn!(%error, "failed to get Docker Engine info"),
             Err(_) => tracing::warn!("Docker Engine info request timed out after {ENGINE_TIMEOUT_MS} ms"),
         }
-        let mut description = convert::description(&context.node_info, context.machine, info.clone());
         let standby_check = is_manager_waiting(&context.manager_socket);
-        description.has_standby_manager = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), standby_check)
-            .await
-            .unwrap_or(false);
+        let is_standby = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), standby_check).await;
+        let mut description = convert::description(&context.node_info, context.machine, info.clone());
+        description.has_standby_manager = is_standby.unwrap_or(false);
         let key = wireguard.borrow_and_update().key;
         description.wireguard_key = key;
         // Report only problems that were also present at the previous poll, because most are repaired
@@ -91,7 +117,7 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
             .into_iter()
             .find(|path| is_full(path))
             .map(|path| path.display().to_string());
-        send_if_changed(&sender, Some(description));
+        send_if_changed(sender, Some(description));
         // Poll early if the WireGuard key changes, so that the managers receive it without delay.
         let period = Duration::from_millis(PERIOD_MS);
         let key_changed = wireguard.wait_for(|status| status.key != key);

@@ -78,6 +78,8 @@ pub struct NetworkStatus {
     pub firewall_rules: Vec<String>,
     /// The WireGuard backend in use, if any.
     pub wireguard_backend: Option<WireguardBackend>,
+    /// The addresses of the host, its routers and its resolvers. `None` until the kernel has been read.
+    pub addresses: Option<Arc<ProtectedAddresses>>,
 }
 
 impl NetworkStatus {
@@ -340,6 +342,7 @@ impl NodeNetwork {
             repairs: [reconcile.repairs, wireguard.repairs].concat(),
             firewall_rules: firewall.installed,
             wireguard_backend: wireguard.backend,
+            addresses: reconcile.protected,
         }
     }
 
