@@ -170,6 +170,7 @@ networks: {default: {enable_ipv6: true}}
     wait_reach(&cluster, ufw.address(), 5433, true)?;
 
     steady_udp_sender_reaches_a_new_port(&cluster, open)?;
+    tunnels_outlast_a_new_firewall(&cluster, open)?;
     node_works_with_outgoing_traffic_denied(&cluster, ufw, open)?;
 
     // A ban applies, also while the agent is stopped.
@@ -198,6 +199,14 @@ fn steady_udp_sender_reaches_a_new_port(cluster: &Cluster, host: &Host) -> Resul
             .map_err(|error| error.to_string())
     })
     .map(drop)
+}
+
+/// The task is on another node. The agent is stopped, so it cannot react.
+fn tunnels_outlast_a_new_firewall(cluster: &Cluster, host: &Host) -> Result<()> {
+    host.sh("systemctl stop shoal-agent && iptables -P INPUT DROP")?;
+    assert!(reaches(cluster, host.address(), 5432)?);
+    host.sh("iptables -P INPUT ACCEPT && systemctl start shoal-agent")
+        .map(drop)
 }
 
 fn node_works_with_outgoing_traffic_denied(cluster: &Cluster, ufw: &Host, other: &Host) -> Result<()> {

@@ -2,7 +2,7 @@
 //!
 //! In netfilter a drop in any table is final, so an accept rule in Shoal's own table cannot override the
 //! host's firewall. The agent therefore inserts tagged accept rules for cluster traffic into the foreign
-//! chains that could drop it. It checks them every five seconds, restores them after a firewall reload, and
+//! chains that could drop it. It checks them after each change of the firewall and every five seconds, and
 //! removes them when the node leaves.
 //!
 //! | host firewall | integration |

@@ -199,6 +199,10 @@ pub trait Kernel: Send + Sync {
     /// Makes the host's firewalls accept this traffic. `None` removes all of Shoal's rules from them.
     async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus;
 
+    /// Waits until the host's firewall has changed, if it has not since the last call. Requires a subscription by `watch`, and
+    /// misses changes to legacy iptables.
+    async fn firewall_changed(&self);
+
     /// Describes foreign firewall rules that drop traffic between this host and `hosts`, and that Shoal's
     /// rules cannot precede.
     async fn blocking_rules(&self, allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String>;

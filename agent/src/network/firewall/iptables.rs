@@ -216,7 +216,11 @@ impl IptablesTable {
             FirewallHook::Published,
             FirewallHook::Output,
         ]
-        .map(|hook| (hook, allow_rules.filter(|_| self.restricts(hook))));
+        .map(|hook| {
+            // A firewall that is enabled later, such as ufw, must find the tunnels' rules in place.
+            let is_needed = self.restricts(hook) || (hook == FirewallHook::Input && self.has_engine());
+            (hook, allow_rules.filter(|_| is_needed))
+        });
         let mut plan = self.plan("filter", &hooks, variant);
         let denying = allow_rules.filter(|_| !self.jumps(FirewallHook::Ingress).is_empty());
         plan.installed.extend(

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use super::features::KernelFeature;
 use super::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows};
@@ -29,6 +29,7 @@ pub struct FakeKernel {
     missing_features: Mutex<BTreeSet<KernelFeature>>,
     misread: Mutex<Option<fn(&mut ObservedNetworkState)>>,
     firewall: Mutex<FirewallStatus>,
+    firewall_changes: Notify,
     drained: Mutex<BTreeSet<IpAddr>>,
 }
 
@@ -69,9 +70,10 @@ impl FakeKernel {
         *lock(&self.missing_features) = features.iter().copied().collect();
     }
 
-    /// Sets the findings of `sync_firewall`.
+    /// Sets the findings of `sync_firewall`, and announces the change.
     pub fn set_firewall(&self, status: FirewallStatus) {
         *lock(&self.firewall) = status;
+        self.firewall_changes.notify_one();
     }
 
     /// Distorts the result of every full read, as a parser bug would. `None` restores correct reads.
@@ -148,6 +150,10 @@ impl Kernel for FakeKernel {
             cleared: allow_rules.is_none(),
             ..findings
         }
+    }
+
+    async fn firewall_changed(&self) {
+        self.firewall_changes.notified().await;
     }
 
     async fn blocking_rules(&self, _allow_rules: &AllowRules, _hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {

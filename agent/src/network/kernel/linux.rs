@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE};
@@ -12,7 +12,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::proto::NetlinkProtoError;
 use rustix::io::Errno;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::features::KernelFeature;
@@ -59,6 +59,7 @@ pub struct LinuxKernel {
     firewalld: Firewalld,
     gate: Gate,
     firewall_cache: PassCache,
+    firewall_changes: Arc<Notify>,
     /// Support for conntrack timeout policies, probed once.
     conntrack_timeout: tokio::sync::OnceCell<ConntrackTimeout>,
     /// Support for conntrack zones, probed once.
@@ -91,6 +92,7 @@ impl LinuxKernel {
             firewalld: Firewalld::default(),
             gate: Gate::default(),
             firewall_cache: PassCache::default(),
+            firewall_changes: Arc::default(),
             conntrack_timeout: tokio::sync::OnceCell::new(),
             conntrack_zones: tokio::sync::OnceCell::new(),
             dump_lock: tokio::sync::RwLock::default(),
@@ -313,6 +315,10 @@ impl Kernel for LinuxKernel {
         self.firewall_cache.get_or_run(inputs, pass).await
     }
 
+    async fn firewall_changed(&self) {
+        self.firewall_changes.notified().await;
+    }
+
     async fn blocking_rules(&self, allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
         firewall::find_blocking_rules(allow_rules, hosts).await
     }
@@ -338,7 +344,7 @@ impl Kernel for LinuxKernel {
     fn watch(&self) -> Result<mpsc::UnboundedReceiver<KernelEvent>, KernelError> {
         let (sender, events) = mpsc::unbounded_channel();
         watch::start(sender.clone())?;
-        nft_watch::start(self.nft_pids.clone(), sender)?;
+        nft_watch::start(self.nft_pids.clone(), sender, Arc::clone(&self.firewall_changes))?;
         Ok(events)
     }
 

@@ -1,11 +1,12 @@
-//! Watches nfnetlink for changes that other programs make to the managed nftables tables. It reports only
-//! that a change happened.
+//! Watches nfnetlink for changes that other programs make to the managed nftables tables, and to the host's firewall. It
+//! reports only that a change happened.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use nix::libc::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
+use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
 
@@ -20,6 +21,10 @@ const GROUP: u32 = 7;
 const SUBSYSTEM: u16 = 10;
 /// `NFT_MSG_NEWGEN`, which ends a transaction and identifies its sender.
 const NEW_GENERATION: u16 = 15;
+/// `NFT_MSG_DELRULE`. The types up to it concern tables, chains and rules, and the next ones concern sets.
+const DELETE_RULE: u16 = 8;
+/// The tables that the Engine changes for each container.
+const ENGINE_TABLES: [&str; 3] = ["nat", "raw", "docker-bridges"];
 /// `NFT_MSG_GETGEN`, and the attribute `NFTA_GEN_ID` of its response.
 const GET_GENERATION: u16 = 16;
 const GENERATION_ID: u16 = 1;
@@ -63,10 +68,11 @@ pub(super) fn generation() -> Option<u32> {
     id.try_into().ok().map(u32::from_be_bytes)
 }
 
-/// Spawns a task that sends events until the receiver is dropped.
+/// Spawns a task that sends events until the receiver is dropped. It notifies `firewall` of changes to the host's firewall.
 pub(super) fn start(
     agent_pids: NftPids,
     events: UnboundedSender<KernelEvent>,
+    firewall: Arc<Notify>,
 ) -> Result<JoinHandle<()>, KernelError> {
     let socket = TokioSocket::new(NETLINK_NETFILTER).map_err(KernelError::Open)?;
     let opened = socket.socket_ref().bind(&SocketAddr::new(0, 0));
@@ -77,8 +83,13 @@ pub(super) fn start(
         let mut table_changed = false;
         loop {
             let event = match socket.recv(&mut buffer).await {
-                Ok(length) => is_foreign_change(&buffer[..length], &agent_pids, &mut table_changed)
-                    .then_some(KernelEvent::Ruleset),
+                Ok(length) => {
+                    if messages(&buffer[..length]).any(changes_firewall) {
+                        firewall.notify_one();
+                    }
+                    is_foreign_change(&buffer[..length], &agent_pids, &mut table_changed)
+                        .then_some(KernelEvent::Ruleset)
+                }
                 // The socket buffer overflowed, so a change may have been missed.
                 Err(_) => Some(KernelEvent::Ruleset),
             };
@@ -90,21 +101,29 @@ pub(super) fn start(
     }))
 }
 
+/// Returns whether a message changes a table, a chain or a rule that is neither Shoal's nor the Engine's.
+fn changes_firewall(message: RawMessage<'_>) -> bool {
+    let is_foreign = |table: &str| !table.starts_with(TABLE) && !ENGINE_TABLES.contains(&table);
+    (SUBSYSTEM << 8..=SUBSYSTEM << 8 | DELETE_RULE).contains(&message.kind)
+        && table_name(message.body).is_some_and(is_foreign)
+}
+
+fn table_name(body: &[u8]) -> Option<&str> {
+    let name = attribute(body.get(4..)?, TABLE_ATTRIBUTE)?;
+    str::from_utf8(name.strip_suffix(&[0])?).ok()
+}
+
 /// Returns whether these messages complete another program's transaction on a managed table. `table_changed`
 /// carries the state of an unfinished transaction between calls.
 fn is_foreign_change(bytes: &[u8], agent_pids: &NftPids, table_changed: &mut bool) -> bool {
     let mut foreign = false;
     for RawMessage { kind, port, body } in messages(bytes) {
-        let (Some(family), Some(attributes)) = (body.first(), body.get(4..)) else {
-            continue;
-        };
         if kind == SUBSYSTEM << 8 | NEW_GENERATION {
             // The port id of nft's socket is its process id as the agent sees it. `NFTA_GEN_PROC_PID` is the
             // id in the initial PID namespace, which differs on a host that is itself a container.
             foreign |= std::mem::take(table_changed) && !agent_pids.contains(port);
-        } else if kind >> 8 == SUBSYSTEM && FAMILIES.contains(family) {
-            let table = attribute(attributes, TABLE_ATTRIBUTE);
-            *table_changed |= table.is_some_and(|name| name.strip_suffix(&[0]) == Some(TABLE.as_bytes()));
+        } else if kind >> 8 == SUBSYSTEM && body.first().is_some_and(|family| FAMILIES.contains(family)) {
+            *table_changed |= table_name(body) == Some(TABLE);
         }
     }
     foreign
@@ -112,8 +131,10 @@ fn is_foreign_change(bytes: &[u8], agent_pids: &NftPids, table_changed: &mut boo
 
 #[cfg(test)]
 mod tests {
-    use super::{NEW_GENERATION, NftPids, SUBSYSTEM, TABLE, TABLE_ATTRIBUTE, is_foreign_change};
+    use super::*;
     use crate::network::kernel::nfnetlink::{HEADERS_LEN, write_attribute};
+
+    const NEW_RULE: u16 = 6;
 
     fn message(kind: u16, port: u32, attribute: u16, value: &[u8]) -> Vec<u8> {
         let mut bytes = vec![0; HEADERS_LEN];
@@ -128,8 +149,22 @@ mod tests {
     }
 
     #[test]
+    fn only_the_rules_of_other_programs_are_a_change_of_the_firewall() {
+        const NEW_SET_ELEMENT: u16 = 12;
+        for (kind, table, expected) in [
+            (NEW_RULE, "filter", true),
+            (DELETE_RULE, "firewalld", true),
+            (NEW_SET_ELEMENT, "f2b-table", false),
+            (NEW_RULE, "raw", false),
+            (NEW_RULE, "shoal-gate", false),
+        ] {
+            let bytes = message(kind, 1, TABLE_ATTRIBUTE, format!("{table}\0").as_bytes());
+            assert_eq!(messages(&bytes).any(changes_firewall), expected, "{table}");
+        }
+    }
+
+    #[test]
     fn own_transactions_are_recognised_inside_a_pid_namespace() {
-        const NEW_RULE: u16 = 6;
         const PROCESS_ID: u16 = 2;
         let agent_pids = NftPids::default();
         // The agent's `nft` has the pid 41 in the agent's PID namespace, and 30,041 in the initial one.

@@ -1,5 +1,5 @@
-//! The background task that keeps Shoal's rules in the host firewalls and publishes their status. It polls,
-//! because operators and other programs reload firewalls without notice.
+//! The background task that keeps Shoal's rules in the host firewalls and publishes their status. It follows
+//! the kernel's notifications, and also polls, because legacy iptables sends none.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use shoal_proto::object::port_set::PortSet;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::channel::send_if_changed;
@@ -19,6 +20,9 @@ use crate::network::probe::Probes;
 
 /// Interval between two checks of the firewalls.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// A firewall starts or reloads in several transactions. A check waits for a pause of this length, but only up to a limit.
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
+const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The number of requests that one check serves.
 const REQUESTS_MAX: usize = 16;
 
@@ -131,7 +135,7 @@ impl FirewallReconciler {
     }
 }
 
-/// Syncs the firewalls whenever the desired state changes, and at least every `POLL_INTERVAL`.
+/// Syncs the firewalls whenever they or the desired state change, and at least every `POLL_INTERVAL`.
 async fn run(
     kernel: Arc<dyn Kernel>,
     probes: Probes,
@@ -178,9 +182,17 @@ async fn run(
             // An error means that the handle was dropped.
             changed = desired_rx.changed() => if changed.is_err() { return },
             1.. = requests.recv_many(&mut waiting, REQUESTS_MAX) => {}
+            () = finished_change(&*kernel) => {}
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
+}
+
+/// Waits until a program has changed the host's firewall, and seems to have finished.
+async fn finished_change(kernel: &dyn Kernel) {
+    kernel.firewall_changed().await;
+    let quiet = async { while timeout(QUIET_PERIOD, kernel.firewall_changed()).await.is_ok() {} };
+    timeout(QUIET_WAIT_MAX, quiet).await.ok();
 }
 
 /// Publishes the status, and logs the problems and rules that are new since the previous check.
@@ -201,7 +213,7 @@ mod tests {
 
     use shoal_proto::object::port_set::PortSet;
 
-    use super::{FirewallReconciler, POLL_INTERVAL};
+    use super::{FirewallReconciler, POLL_INTERVAL, QUIET_PERIOD};
     use crate::network::firewall::FirewallStatus;
     use crate::network::kernel::fake::FakeKernel;
     use crate::network::probe::Probes;
@@ -221,6 +233,23 @@ mod tests {
             let status = reconciler.status().borrow().clone();
             assert_eq!((status.may_leak, status.is_checked), (may_leak, is_checked));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_is_checked_once_it_has_ended() {
+        let kernel = Arc::new(FakeKernel::default());
+        let reconciler = FirewallReconciler::start(kernel.clone(), Probes::default(), PathBuf::new());
+        reconciler.set_view(&Arc::new(view(1, 1)), None, &PortSet::default());
+        for _ in 0..4 {
+            tokio::time::sleep(QUIET_PERIOD / 2).await;
+            assert!(!reconciler.status().borrow().denies_forwarding);
+            kernel.set_firewall(FirewallStatus {
+                denies_forwarding: true,
+                ..FirewallStatus::default()
+            });
+        }
+        tokio::time::sleep(QUIET_PERIOD * 2).await;
+        assert!(reconciler.status().borrow().denies_forwarding);
     }
 
     #[tokio::test(start_paused = true)]

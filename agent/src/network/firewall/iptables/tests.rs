@@ -119,7 +119,7 @@ fn inserts_the_forward_jump_into_docker_user() {
         -A FORWARD -j DOCKER-ISOLATION-STAGE-1\n-A DOCKER-USER -j RETURN\n";
     let lines = script(docker);
     assert!(lines.contains(&"-I DOCKER-USER 1 -m comment --comment shoal -j SHOAL-FORWARD".to_owned()));
-    assert!(!lines.iter().any(|line| line.contains("SHOAL-INPUT")));
+    assert!(lines.contains(&"-I INPUT 1 -m comment --comment shoal -j SHOAL-INPUT".to_owned()));
     // Docker starts after Shoal has installed its jump.
     let before = format!("{docker}-A FORWARD -m comment --comment shoal -j SHOAL-FORWARD\n");
     let deletion = "-D FORWARD -m comment --comment shoal -j SHOAL-FORWARD".to_owned();
@@ -136,6 +136,7 @@ fn places_forward_jumps_after_operator_rules() {
     let lines = script(&restricted);
     let moved = [
         format!("-D DOCKER-USER {jump}"),
+        "-I INPUT 1 -m comment --comment shoal -j SHOAL-INPUT".to_owned(),
         format!("-I FORWARD 2 {jump}"),
         format!("-I DOCKER-USER 2 {jump}"),
         "COMMIT".to_owned(),
