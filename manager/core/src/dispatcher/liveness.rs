@@ -92,7 +92,7 @@ impl HeartbeatPolicy {
 /// count as serving again.
 pub fn start_session(state: &State, node: &Node, start: SessionStart, now: Timestamp) -> (u64, Change) {
     let epoch = node.status.epoch + 1;
-    let has_dead_tasks = start.boot_id != node.status.boot_id && has_running_task(state, node);
+    let has_dead_tasks = start.boot_id != node.status.boot_id && has_unreported_task(state, node, epoch);
     let (state, reason) = match node.status.state {
         NodeState::EngineDown => (NodeState::EngineDown, node.status.reason.clone()),
         NodeState::Down if has_dead_tasks => (NodeState::Down, Some(Reason::HostRebooted)),
@@ -115,9 +115,10 @@ pub fn start_session(state: &State, node: &Node, start: SessionStart, now: Times
     (epoch, change)
 }
 
-fn has_running_task(state: &State, node: &Node) -> bool {
+/// Returns whether a task is stored as running by a report from before the session `epoch`.
+fn has_unreported_task(state: &State, node: &Node, epoch: u64) -> bool {
     let mut tasks = state.tasks_on_node(node.id);
-    tasks.any(|task| task.status.state == TaskState::Running)
+    tasks.any(|task| task.status.state == TaskState::Running && task.status.epoch < epoch)
 }
 
 /// Checks every node. Returns the node state changes and the earliest deadline.
@@ -195,10 +196,10 @@ fn evaluate(state: &State, node: &Node, session: Option<&SeenNode>, seen: &Seen,
     let Some(session) = session else {
         return evaluate_without_session(node, seen, policy, now);
     };
-    // The limit is needed because a task may also have started since the boot.
+    // The limit keeps one container that the Engine cannot inspect from holding up the whole node.
     let has_dead_tasks = node.status.reason == Some(Reason::HostRebooted)
         && now < session.opened_at + policy.engine_grace_ms
-        && has_running_task(state, node);
+        && has_unreported_task(state, node, session.epoch);
     if !has_dead_tasks {
         return evaluate_with_session(node, session, seen, policy, now);
     }
