@@ -9,13 +9,14 @@ use shoal_proto::object::update::RolloutState;
 
 use super::{ServiceStatus, StatusEvaluator};
 use crate::orchestrator::context::ServiceContext;
+use crate::orchestrator::crash_record;
 use crate::orchestrator::release::switch;
-use crate::state::predicates::{is_running, policy_of, rollout_state};
+use crate::state::predicates::{is_running, lost_since, policy_of, rollout_state};
 
 impl StatusEvaluator<'_> {
     /// Returns the time left in the monitor period, if all slots are up to date and still monitored. That is the case at the
-    /// end of a rollout, for a service that has never had a good revision, and after a start from zero replicas. Zero means
-    /// that the period is over, but the leader has not accepted the tasks yet.
+    /// end of a rollout, for a service that has never had a good revision, for a new template that has crashed, and after a
+    /// start from zero replicas. Zero means that the period is over, but the leader has not accepted the tasks yet.
     pub fn monitor_left_ms(&self, service: &Arc<Service>, status: &ServiceStatus) -> Option<u64> {
         let monitor_ms = policy_of(service).monitor_ms;
         let has_own_progress = service.job.is_some() || service.unpromoted_release().is_some();
@@ -37,9 +38,20 @@ impl StatusEvaluator<'_> {
         let started_at = tasks.iter().filter_map(|task| task.status.running_since).max()?;
         let promoted_at = service.release.as_ref().map(|release| release.since);
         let left_ms = (started_at.max(promoted_at.unwrap_or_default()) + monitor_ms).ms_since(self.now);
+        let is_on_trial = service.good_revision.is_none()
+            || (scope.has_new_template()
+                && tasks
+                    .iter()
+                    .any(|task| crash_record::of(self.state, task).is_some()));
+        // No revision becomes good while a slot waits for its node.
+        let is_lost =
+            |task: &Arc<Task>| task.plan.desired.wants_to_run() && lost_since(self.state, task).is_some();
+        let is_undecided = match is_on_trial {
+            true => left_ms > 0 || !self.state.tasks_of_service(service.id).any(is_lost),
+            false => left_ms > 0 && follow_scale(service, &tasks),
+        };
         // Slots whose task has completed need no monitoring.
-        let is_new = tasks.len() as u64 >= status.desired
-            && (service.good_revision.is_none() || (left_ms > 0 && follow_scale(service, &tasks)));
+        let is_new = is_undecided && tasks.len() as u64 >= status.desired;
         (is_new || rollout_state(service) == RolloutState::Running).then_some(left_ms)
     }
 

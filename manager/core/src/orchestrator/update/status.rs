@@ -37,7 +37,7 @@ impl RolloutProgress<'_, '_> {
                 && !self.has_surplus_task(draft);
             match monitoring {
                 Some(until) if is_done => draft.wake_by(until),
-                None if is_done && self.are_new_tasks_alive(draft) => {
+                None if is_done && self.are_tasks_alive(draft) => {
                     rollout.state = RolloutState::Completed;
                     rollout.ended_at = Some(draft.now);
                 }
@@ -53,9 +53,9 @@ impl RolloutProgress<'_, '_> {
         }
     }
 
-    /// Returns whether the node of each new task has sent a heartbeat since the task's monitor period, or else responds to a
-    /// roll call. A task on a node that has died unnoticed has proved nothing.
-    fn are_new_tasks_alive(&self, draft: &mut Draft<'_>) -> bool {
+    /// Returns whether the node of each up-to-date task has sent a heartbeat since the task's monitor period, or else responds
+    /// to a roll call. A task on a node that has died unnoticed has proved nothing.
+    fn are_tasks_alive(&self, draft: &mut Draft<'_>) -> bool {
         let monitor_ms = self.scope.policy().monitor_ms;
         let is_unheard = |task: &&Arc<Task>| match draft.presence(task) {
             Presence::Serving(at) => task
@@ -65,8 +65,9 @@ impl RolloutProgress<'_, '_> {
             Presence::Silent | Presence::Ending => true,
             Presence::MaybeStarted | Presence::NotServing => false,
         };
-        let tasks = self.slots.values().flat_map(|slot| self.monitored_tasks(slot));
+        let tasks = self.slots.values().flat_map(|slot| slot.live());
         let nodes: Vec<_> = tasks
+            .filter(|task| self.scope.is_up_to_date(task))
             .filter(is_unheard)
             .filter_map(|task| task.plan.node)
             .collect();
