@@ -254,6 +254,12 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "Reason", "StopWaits", "the wait of a stop"),
     added(5, "Service", "fallback_set", "the fallback of a release"),
     added(5, "Service", "good_ports", "the ports of the good revision"),
+    added(
+        5,
+        "Service",
+        "skipped_templates",
+        "the versions that never worked",
+    ),
     added(5, "Slot", "crash_records", "the crashes of a template"),
     added(5, "Slot", "failed_starts", "the failed starts of a slot"),
     added(5, "DockerApi", "Limited", "`docker_api: limited`"),

@@ -330,6 +330,7 @@ impl Fixture {
             earlier_images: Vec::new(),
             fallback_set: None,
             good_ports: None,
+            skipped_templates: Vec::new(),
             runs: None,
             registry_credentials: Vec::new(),
             docker_write: None,

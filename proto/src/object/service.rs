@@ -131,6 +131,9 @@ pub struct Service {
     /// The TCP ports on which the good revision's tasks listened when it became good, if they reported any list.
     #[serde(default)]
     pub good_ports: Option<Vec<u16>>,
+    /// The templates of the stored revisions that are older than the good one, and never became good themselves.
+    #[serde(default)]
+    pub skipped_templates: Vec<Digest>,
 }
 
 impl Service {

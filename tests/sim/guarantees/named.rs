@@ -167,4 +167,9 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("drain-during-bad-canary", "nodes=3 replicas=3 canary seed=67 drain:2 deploy:broken"),
     ("standby-ends-during-bad-preview", "blue-green deploy:new-port wait:25 deploy:new-port-crashes election"),
     ("scale-down-removes-tolerated-slot", "nodes=3 replicas=3 migration delay=30 tolerate=40 deploy:broken wait:45 scale:down"),
+    ("rollback-to-new-port-that-never-opens", "nodes=1 unchecked deploy:new-port-crashes deploy:broken deploy:broken rollback"),
+    ("rollback-to-skipped-version", "unexposed unchecked deploy:broken deploy:crashes-late wait:12 rollback"),
+    ("rebooted-host-starts-a-prepared-task", "global start-first volume full seed=63 parallelism=2 unexposed unchecked lose:1 deploy:turns-unhealthy wait:2 lose:2"),
+    ("stackless-probation-ends-in-election", "replicas=1 on-failure=continue stackless deploy:crashes-early wait:12 election"),
+    ("host-dies-before-empty-rollback", "nodes=3 replicas=1 seed=19 migration on-failure=rollback registry-down wait:25 wait:25 crash:1 wait:5 deploy:failed-migration wait:5 cut:1"),
 ];

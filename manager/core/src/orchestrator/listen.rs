@@ -23,11 +23,11 @@ use shoal_proto::level;
 use shoal_proto::object::listen::AwaitedPorts;
 use shoal_proto::object::overlap::{Handover, TaskTraits};
 use shoal_proto::object::release::CHECK_SLOT;
-use shoal_proto::object::service::{Protocol, Revision};
+use shoal_proto::object::service::{Protocol, Revision, Service};
 use shoal_proto::object::stack::StackFailureAction;
 use shoal_proto::object::target::{Frontend, TargetPorts};
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::{DEFAULT_PROGRESS_DEADLINE_MS, FailureAction, RolloutDirection};
+use shoal_proto::object::update::{DEFAULT_PROGRESS_DEADLINE_MS, FailureAction};
 
 use super::context::ServiceContext;
 use super::probation;
@@ -101,10 +101,8 @@ fn awaited_ports(
     let of_good = || {
         let good = scope.state.revision(scope.service.good_revision?)?;
         let (good, used) = with_ports(good.as_ref())?;
-        // An earlier version may have needed fewer ports, so only the targets that the good one uses count for it.
-        let rollout = scope.running_rollout();
-        let is_rollback = rollout.is_some_and(|rollout| rollout.direction == RolloutDirection::Rollback);
-        ((is_newer(scope, revision, good) && !is_rollback) || (!ports.is_empty() && ports.is_subset(&used)))
+        // A version that worked earlier may have needed fewer ports, so only the targets that the good one uses count for it.
+        (was_never_good(scope, revision) || (!ports.is_empty() && ports.is_subset(&used)))
             .then_some((good, used))
     };
     let known = of_replaced.or_else(|| with_ports(revision)).or_else(of_good);
@@ -131,16 +129,28 @@ fn awaited_ports(
     })
 }
 
-/// Returns whether the template of `revision` was first deployed after `other`.
-fn is_newer(scope: &ServiceContext<'_>, revision: &Revision, other: &Revision) -> bool {
+/// Returns whether the template of `revision` was first deployed after the good revision, or was skipped before it.
+fn was_never_good(scope: &ServiceContext<'_>, revision: &Revision) -> bool {
+    let good = scope
+        .service
+        .good_revision
+        .and_then(|id| scope.state.revision(id));
+    let good_number = good.map_or(0, |good| good.number);
     let mut revisions = scope.state.revisions_of(scope.service.id);
-    revisions.all(|stored| stored.digest != revision.digest || stored.number > other.number)
+    scope.service.skipped_templates.contains(&revision.digest)
+        || revisions.all(|stored| stored.digest != revision.digest || stored.number > good_number)
 }
 
-/// Returns the ports to store when the desired revision becomes good, because its tasks may later be deleted.
-pub(super) fn ports_to_record(scope: &ServiceContext<'_>) -> Option<Vec<u16>> {
-    let used = listening(scope, scope.desired).filter(|_| scope.state.level() >= level::FIFTH);
-    used.map(Vec::from_iter)
+/// Stores in `service` what later tasks need to know when the desired revision becomes good: its ports, because its tasks may
+/// be deleted, and the templates that never worked.
+pub(super) fn record_good_revision(scope: &ServiceContext<'_>, service: &mut Service) {
+    if scope.state.level() < level::FIFTH {
+        return;
+    }
+    service.good_ports = listening(scope, scope.desired).map(Vec::from_iter);
+    let skipped = (scope.state.revisions_of(service.id))
+        .filter(|stored| stored.digest != scope.desired.digest && was_never_good(scope, stored));
+    service.skipped_templates = Vec::from_iter(BTreeSet::from_iter(skipped.map(|stored| stored.digest)));
 }
 
 /// Returns the targets of the desired version if its running tasks listen on none of them.

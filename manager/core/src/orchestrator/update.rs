@@ -157,16 +157,15 @@ pub fn plan<'a>(
     plan.held = progress.outdated.first().copied().zip(hold);
     plan.retry = progress.retry;
     if rollout != service.rollout || good_revision != service.good_revision {
-        let good_ports = match good_revision == service.good_revision {
-            true => service.good_ports.clone(),
-            false => listen::ports_to_record(scope),
-        };
-        draft.put_service(Service {
+        let mut updated = Service {
             rollout,
             good_revision,
-            good_ports,
             ..Service::clone(service)
-        });
+        };
+        if good_revision != service.good_revision {
+            listen::record_good_revision(scope, &mut updated);
+        }
+        draft.put_service(updated);
     }
     plan
 }

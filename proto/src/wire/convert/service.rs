@@ -80,7 +80,8 @@ messages! {
         settings_changed_at as settings_changed_at_ms,
         live_set, release,
         docker_write, runs,
-    } withholding(rollback_settings, retried_at, registry_credentials, earlier_ports, earlier_images, fallback_set, good_ports);
+    } withholding(rollback_settings, retried_at, registry_credentials, earlier_ports, earlier_images, fallback_set, good_ports,
+        skipped_templates);
     DockerWrite = DockerWrite {
         form, previous_form, is_rollback,
         at as at_ms,

@@ -63,6 +63,7 @@ fn objects_round_trip() {
         earlier_images: Vec::new(),
         fallback_set: None,
         good_ports: None,
+        skipped_templates: Vec::new(),
         registry_credentials: Vec::new(),
         runs: service.runs.map(|runs| {
             Box::new(JobRuns {

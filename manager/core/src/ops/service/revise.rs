@@ -120,6 +120,7 @@ pub fn create(
         earlier_images: Vec::new(),
         fallback_set: None,
         good_ports: None,
+        skipped_templates: Vec::new(),
         runs: None,
         registry_credentials: Vec::new(),
     };

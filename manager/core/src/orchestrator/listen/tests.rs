@@ -124,12 +124,20 @@ fn added_replica_awaits_the_ports_of_its_siblings() {
 }
 
 #[test]
-fn rollback_to_a_version_without_tasks_awaits_a_port_if_the_running_one_listens() {
-    let mut web = Web::new(&[]).running(1, Some(&[9090])).update(new_image);
-    web.fixture.edit_service(web.service.id, |web| {
+fn rollback_requires_a_port_only_of_a_version_that_never_worked() {
+    let mut web = Web::new(&[]);
+    let (id, first) = (web.service.id, web.service.revision);
+    let digest = web.fixture.state.revision(first).unwrap().digest;
+    web = web.update(new_image).running(1, Some(&[9090]));
+    web.service.revision = first;
+    web.fixture.begin_rollout(id, first);
+    web.fixture.edit_service(id, |web| {
         web.rollout.as_mut().unwrap().direction = RolloutDirection::Rollback;
     });
     assert_eq!(web.terms().awaited_ports, awaited(&[], false, false));
+    web.fixture
+        .edit_service(id, |web| web.skipped_templates = vec![digest]);
+    assert_eq!(web.terms().awaited_ports, awaited(&[], true, true));
 }
 
 #[test]
