@@ -1,7 +1,7 @@
 //! The table of all known Compose keys and their level of support.
 //!
 //! A key that is missing from the table is reported as unknown, so no key can be ignored by accident. The key
-//! reference in the operator's guide is generated from this table.
+//! reference in the operator's guide and the JSON Schema for editors are generated from this table.
 
 mod backup;
 mod block_io;
@@ -9,10 +9,12 @@ mod build;
 mod extension;
 mod guide;
 mod network;
+mod schema;
 
 use std::sync::LazyLock;
 
 pub use guide::markdown;
+pub use schema::json_schema;
 use shoal_proto::spec::option::PLAIN_OPTIONS;
 
 /// The level of support for a Compose key.

@@ -6,6 +6,7 @@
 //! review the diff.
 
 mod fuzz;
+mod schema;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
