@@ -282,11 +282,15 @@ fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findi
             }
             (Some(target), _) if dependency.value.condition == Condition::Completed => {
                 let policy = target.restart.as_ref();
-                if policy.is_none_or(|policy| policy.condition != RestartCondition::Any) {
+                // A job restarts only its failed tasks, whatever the condition is.
+                if target.settings.mode.is_job()
+                    || policy.is_none_or(|policy| policy.condition != RestartCondition::Any)
+                {
                     continue;
                 }
                 let message = format!(
-                    "{target_name} is restarted whenever it exits; set restart: \"no\" on that service"
+                    "{target_name} is restarted whenever it exits; on that service, set restart: \"no\", or \
+                     condition: on-failure if it has a restart_policy"
                 );
                 Finding::warning(key, message)
             }

@@ -225,6 +225,23 @@ fn loading_is_deterministic() {
 }
 
 #[test]
+fn awaited_job_with_retries_causes_no_warning() {
+    let file = "
+services:
+  migrate: {image: shop, deploy: {mode: replicated-job, restart_policy: {max_attempts: 3}}}
+  web: {image: shop, depends_on: {migrate: {condition: service_completed_successfully}}}
+";
+    let loaded = shoal_compose::load(&LoadOptions {
+        files: vec![ComposeInput::Text("compose.yaml".to_owned(), file.to_owned())],
+        stack_name: Some("st".to_owned()),
+        ..LoadOptions::default()
+    })
+    .unwrap();
+    let findings = loaded.report.findings.sorted();
+    assert!(findings.is_empty(), "{findings:?}");
+}
+
+#[test]
 fn every_object_has_the_stack_label() {
     for case in cases() {
         let Ok(loaded) = shoal_compose::load(&options(&case)) else {
