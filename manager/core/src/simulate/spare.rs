@@ -10,7 +10,7 @@ use std::sync::Arc;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::Cause;
 use shoal_proto::object::node::{Node, NodeState};
-use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::spec::resources::Resources;
@@ -21,7 +21,8 @@ use super::fragile::{FragileService, Replicas, displaced_by};
 use crate::draft::{Draft, NewTask};
 use crate::explain::resource::{RESOURCE_KINDS, ResourceKind};
 use crate::ids::IdSource;
-use crate::scheduler::{self, NodeCache};
+use crate::scheduler::filter::VolumeBinding;
+use crate::scheduler::{self, NodeCache, volumes};
 use crate::state::predicates::is_unfinished;
 use crate::state::{Proposal, State};
 use crate::text;
@@ -189,6 +190,7 @@ fn pending_tasks(draft: &Draft<'_>, node: &Node, replacements: &[TaskId]) -> Vec
         .filter(|task| task.plan.node.is_none());
     let losses = waiting.filter_map(|task| {
         let pending = task.plan.pending.as_deref();
+        let is_pinned = is_pinned_to(draft, task, node.id);
         let (task, reason) = match task.plan.displacement() {
             Some((_, victims)) => (
                 draft.task(*victims.first()?)?,
@@ -207,20 +209,23 @@ fn pending_tasks(draft: &Draft<'_>, node: &Node, replacements: &[TaskId]) -> Vec
             service: task.plan.service,
             task_name: text::task_name(state, task),
             reason,
-            is_pinned: pending.is_some_and(is_pinned),
+            is_pinned,
         })
     });
     losses.collect()
 }
 
-/// Returns whether a volume on another node is among the obstacles in `reason`.
-fn is_pinned(reason: &Reason) -> bool {
-    let Reason::NoSuitableNode(obstacles) = reason else {
+/// Returns whether the task needs data that only `node` has. Its pending reason cannot show that, because it has only
+/// each node's first obstacle, which may be a constraint.
+fn is_pinned_to(draft: &Draft<'_>, task: &Task, node: NodeId) -> bool {
+    let template = draft.state.template_of(task);
+    let binding = template.map(|template| volumes::binding(draft, template, task));
+    let Some(VolumeBinding::Pinned(locations)) = binding else {
         return false;
     };
-    obstacles
+    locations
         .iter()
-        .any(|(obstacle, _)| matches!(obstacle, Obstacle::VolumeElsewhere { .. }))
+        .any(|location| location.nodes == BTreeSet::from([node]))
 }
 
 #[cfg(test)]
@@ -336,6 +341,23 @@ mod tests {
         fixture.task(big, 1, Some(other), TaskState::Running);
         let loss = check_spare_capacity(&fixture.state, fixture.now).loss.unwrap();
         assert!(!loss.is_pinned, "{loss:?}");
+    }
+
+    #[test]
+    fn a_constraint_does_not_hide_that_data_pins_a_task() {
+        let mut fixture = Fixture::new();
+        let nodes = [fixture.node(), fixture.node()];
+        let mut template = TaskTemplate::default();
+        template.container.mounts.push(volume_mount("db"));
+        template
+            .placement
+            .constraints
+            .push("node.hostname==n1".to_owned());
+        let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
+        fixture.pin_slot(db, 1, nodes[0]);
+        fixture.task(db, 1, Some(nodes[0]), TaskState::Running);
+        let loss = check_spare_capacity(&fixture.state, fixture.now).loss.unwrap();
+        assert!(loss.is_pinned, "{loss:?}");
     }
 
     #[test]
