@@ -249,6 +249,8 @@ enum WaitOutcome {
     Failed(String),
     /// Tasks kept crashing for the whole crash timeout.
     Crashing(String),
+    /// Tasks kept failing before their process existed, for the whole crash timeout.
+    CannotStart(String),
     /// Services were degraded or down for the whole crash timeout, with no change in progress.
     Impaired(String),
     /// Another client removed the service or node.
@@ -503,9 +505,21 @@ impl WaitState {
             (_, Some(failure)) => failure.message.clone(),
             _ => progress.summary(),
         };
-        let outcome = match left.iter().any(|progress| progress.is_crashing) {
-            true => WaitOutcome::Crashing,
-            false => WaitOutcome::Impaired,
+        let cannot_start = |progress: &Progress| {
+            progress
+                .failed
+                .as_ref()
+                .is_some_and(|failure| failure.could_not_start)
+        };
+        let outcome = if left
+            .iter()
+            .any(|progress| progress.is_crashing && !cannot_start(progress))
+        {
+            WaitOutcome::Crashing
+        } else if left.iter().any(|progress| progress.is_crashing) {
+            WaitOutcome::CannotStart
+        } else {
+            WaitOutcome::Impaired
         };
         has_lasted.then(|| outcome(left.iter().map(describe).collect::<Vec<_>>().join("; ")))
     }

@@ -131,6 +131,8 @@ pub struct TaskFailure {
     pub message: String,
     /// Whether the task had a container, and so may have a log.
     pub has_log: bool,
+    /// Whether the task ended before its process existed, as after a failed pull.
+    pub could_not_start: bool,
     /// Whether a later task of the same revision is running or has completed in the slot.
     pub is_recovered: bool,
 }
@@ -366,6 +368,7 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
         name,
         message: escape::line(message.trim_end_matches(": ")),
         has_log: status.container.is_some(),
+        could_not_start: status.running_since.is_none() && status.exit_code.is_none(),
         is_recovered: tasks.iter().any(recovers),
     })
 }

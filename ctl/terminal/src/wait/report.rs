@@ -27,6 +27,8 @@ const CONTINUES: &str = "the operation continues in the background";
 pub enum LastingFault {
     #[error("tasks keep crashing, and the cluster keeps restarting them")]
     CrashLoop,
+    #[error("tasks cannot start, and the cluster keeps trying")]
+    CannotStart,
     #[error("not every service runs as requested")]
     Impaired,
 }
@@ -138,7 +140,10 @@ pub(super) async fn finish(
     waiting.display.finish();
     if matches!(
         outcome,
-        WaitOutcome::RolledBack(_) | WaitOutcome::Failed(_) | WaitOutcome::Crashing(_)
+        WaitOutcome::RolledBack(_)
+            | WaitOutcome::Failed(_)
+            | WaitOutcome::Crashing(_)
+            | WaitOutcome::CannotStart(_)
     ) {
         report_last_failures(cluster, waiting).await;
     }
@@ -151,22 +156,18 @@ pub(super) async fn finish(
         )
     });
     let continues = format!("{CONTINUES}{hint}");
+    let lasting = |fault: LastingFault, reason: &str| {
+        ExitError::with(Exit::RolloutFailed, escape::line(reason)).context(fault)
+    };
     let (exit, message) = match outcome {
         WaitOutcome::Done => return Ok(Exit::Success),
         WaitOutcome::AwaitingPromotion(instructions) => {
             print_manual_pause(&waiting.snapshots, &instructions);
             return Ok(Exit::AwaitingPromotion);
         }
-        WaitOutcome::Crashing(reason) => {
-            return Err(
-                ExitError::with(Exit::RolloutFailed, escape::line(&reason)).context(LastingFault::CrashLoop)
-            );
-        }
-        WaitOutcome::Impaired(reason) => {
-            return Err(
-                ExitError::with(Exit::RolloutFailed, escape::line(&reason)).context(LastingFault::Impaired)
-            );
-        }
+        WaitOutcome::Crashing(reason) => return Err(lasting(LastingFault::CrashLoop, &reason)),
+        WaitOutcome::CannotStart(reason) => return Err(lasting(LastingFault::CannotStart, &reason)),
+        WaitOutcome::Impaired(reason) => return Err(lasting(LastingFault::Impaired, &reason)),
         WaitOutcome::RolledBack(reason) => (Exit::RolledBack, reason),
         WaitOutcome::Failed(reason) => (Exit::RolloutFailed, reason),
         WaitOutcome::Deleted(subject) => (

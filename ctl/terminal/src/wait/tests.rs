@@ -126,6 +126,21 @@ fn crash_loop_ends_the_wait_only_after_other_services_settle() {
 }
 
 #[test]
+fn tasks_that_never_started_are_not_reported_as_crashing() {
+    let mut waiting = waiting(&[ProgressState::InProgress, ProgressState::InProgress]);
+    for progress in &mut waiting.snapshots {
+        progress.is_crashing = true;
+        progress.failed = Some(TaskFailure {
+            could_not_start: true,
+            ..TaskFailure::default()
+        });
+    }
+    assert_matches!(waiting.crash_loop(), Some(WaitOutcome::CannotStart(_)));
+    waiting.snapshots[1].failed = Some(TaskFailure::default());
+    assert_matches!(waiting.crash_loop(), Some(WaitOutcome::Crashing(_)));
+}
+
+#[test]
 fn failed_update_does_not_wait_for_an_unchanged_service() {
     let mut waiting = waiting(&[
         ProgressState::Paused("exit code 1".to_owned()),

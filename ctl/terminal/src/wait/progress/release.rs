@@ -132,6 +132,7 @@ pub(super) fn failed_check(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFa
         name: check.name(),
         message: escape::line(failure),
         has_log: check.task.status.container.is_some(),
+        could_not_start: false,
         is_recovered: true,
     })
 }

@@ -152,6 +152,15 @@ fn task(id: u128, slot: u64, revision_number: u128, desired: DesiredState, state
 }
 
 #[test]
+fn a_failure_without_a_process_is_a_failed_start() {
+    let could_not_start = |row: &TaskRow| super::last_failed(std::iter::once(row)).unwrap().could_not_start;
+    let mut row = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
+    assert!(could_not_start(&row));
+    row.task.status.exit_code = Some(1);
+    assert!(!could_not_start(&row));
+}
+
+#[test]
 fn converges_when_only_desired_tasks_run() {
     let mut tasks = vec![
         task(1, 1, NEW, DesiredState::Running, TaskState::Running),
