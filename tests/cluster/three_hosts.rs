@@ -64,7 +64,7 @@ fn start_job(cluster: &Cluster) -> Result<()> {
 fn assert_job_completes(cluster: &Cluster) -> Result<()> {
     cluster.ok("service scale job=5")?;
     let output = cluster.ok("service ls")?;
-    assert!(output.contains("0/2 (5/5 completed)"), "{output}");
+    assert!(output.contains(" 5/5 completed"), "{output}");
     let marks = cluster.bed.host(3).sh("ls /root/marks | tr '\\n' ' '")?;
     assert_eq!(marks.trim(), "job-1 job-2 job-3 job-4 job-5 once");
     let tasks = cluster.ok("service ps -q job")?;

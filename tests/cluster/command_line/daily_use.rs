@@ -285,12 +285,7 @@ fn run_passes_on_output_and_exit_code(cluster: &Cluster) -> Result<()> {
         SUCCESS,
         &["job job1 is kept"],
     )?;
-    expect_output(
-        cluster,
-        "shoal service ls",
-        SUCCESS,
-        &["job1", "0/1 (1/1 completed)"],
-    )?;
+    expect_output(cluster, "shoal service ls", SUCCESS, &["job1", " 1/1 completed"])?;
     cluster.ok("service rm job1")?;
     assert_eq!(cluster.ok("service ls -q")?, before, "a job was not removed");
     Ok(())

@@ -17,23 +17,18 @@ use crate::{clock, inspect};
 pub fn list_item(row: &ServiceRow) -> ListItem {
     let service = &row.service;
     let tasks = format!("{}/{}", row.running, row.desired);
-    let now = clock::now();
-    let next_run = next_run(service, now);
+    let next_run = next_run(service, clock::now());
     let last_run = service.runs.as_ref().and_then(|runs| runs.latest());
-    let job_progress = |total: u64| match &service.runs {
-        Some(runs) => format!(
-            "{tasks} ({})",
-            schedule_status(runs, next_run.map(|at| at.ms_since(now)))
-        ),
-        None => format!("{tasks} ({}/{total} completed)", row.completed),
+    let mode = match service.settings.mode {
+        SchedulingMode::Replicated { .. } => "replicated",
+        SchedulingMode::Global => "global",
+        SchedulingMode::ReplicatedJob { .. } => "replicated-job",
+        SchedulingMode::GlobalJob => "global-job",
     };
-    let (mode, replicas) = match service.settings.mode {
-        SchedulingMode::Replicated { .. } => ("replicated", tasks),
-        SchedulingMode::Global => ("global", tasks),
-        SchedulingMode::ReplicatedJob {
-            total_completions, ..
-        } => ("replicated-job", job_progress(total_completions)),
-        SchedulingMode::GlobalJob => ("global-job", job_progress(row.desired)),
+    // Scripts read this field, so a job's has Docker's form.
+    let replicas = match job_status(row) {
+        Some(status) => format!("{tasks} ({status})"),
+        None => tasks,
     };
     let published = ports::ingress(&service.settings.ingress_ports);
     ListItem {
@@ -43,7 +38,7 @@ pub fn list_item(row: &ServiceRow) -> ListItem {
             service.id.text()[SHORT_ID_OFFSET..].to_owned(),
             service.name.clone(),
             mode.to_owned(),
-            replicas.clone(),
+            replicas_label(row),
             row.image.clone(),
             published.clone(),
             health_label(&row.status.health),
@@ -68,6 +63,33 @@ pub fn list_item(row: &ServiceRow) -> ListItem {
             "Release": service.release.as_ref().map(|release| inspect::release::status(release, row.release_left_ms)),
         }),
     }
+}
+
+/// Returns the text of the `REPLICAS` column. A job shows its progress, because `0/1` would look like an outage.
+pub fn replicas_label(row: &ServiceRow) -> String {
+    match job_status(row) {
+        None => format!("{}/{}", row.running, row.desired),
+        Some(status) if row.running > 0 && row.service.runs.is_none() => {
+            format!("{status}, {} running", row.running)
+        }
+        Some(status) => status,
+    }
+}
+
+/// Formats a job's completions, or the state of its schedule. Returns `None` for other services.
+fn job_status(row: &ServiceRow) -> Option<String> {
+    let total = match row.service.settings.mode {
+        SchedulingMode::Replicated { .. } | SchedulingMode::Global => return None,
+        SchedulingMode::ReplicatedJob {
+            total_completions, ..
+        } => total_completions,
+        SchedulingMode::GlobalJob => row.desired,
+    };
+    let now = clock::now();
+    Some(match &row.service.runs {
+        Some(runs) => schedule_status(runs, next_run(&row.service, now).map(|at| at.ms_since(now))),
+        None => format!("{}/{total} completed", row.completed),
+    })
 }
 
 pub fn next_run(service: &Service, now: Timestamp) -> Option<Timestamp> {

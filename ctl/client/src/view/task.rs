@@ -31,13 +31,13 @@ pub fn note(row: &TaskRow) -> String {
 /// Returns the text of the `ERROR` column.
 ///
 /// Progress and startup messages of an unfinished task are omitted, because the state column covers them. The
-/// status message of a running task is kept, because it reports a problem.
+/// status message of a running task is kept, because it reports a problem. An exit with 0 is no error.
 pub fn error_text(row: &TaskRow) -> String {
     let status = &row.task.status;
     let error = note(row);
     let is_startup_message = status.state != TaskState::Running && error == status.message;
     let is_progress = is_startup_message || error == row.progress;
-    let is_shown = !is_progress || status.state.is_terminal();
+    let is_shown = status.state != TaskState::Complete && (!is_progress || status.state.is_terminal());
     let mut messages = Vec::new();
     if is_shown && !error.is_empty() {
         messages.push(error);

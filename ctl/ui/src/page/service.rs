@@ -2,7 +2,7 @@
 
 use askama::Template;
 use shoal_client::api::ServiceRow;
-use shoal_client::view::service::list_item;
+use shoal_client::view::service::{list_item, replicas_label};
 use shoal_text::words::text_or_empty;
 
 use super::cell::Cell;
@@ -81,7 +81,7 @@ fn header(snapshot: &Snapshot, row: &ServiceRow) -> PageHeader {
         actions: action::for_service(snapshot, row),
         facts: vec![
             ("Stack", Cell::object("stack", &row.stack)),
-            ("Replicas", Cell::listed(&item, "Replicas")),
+            ("Replicas", Cell::text(replicas_label(row))),
             ("Mode", Cell::listed(&item, "Mode")),
             ("Image", Cell::code(&row.image)),
             ("Ports", Cell::listed(&item, "Ports")),

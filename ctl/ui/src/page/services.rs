@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use askama::Template;
 use shoal_client::api::{ServiceRow, StackRow};
-use shoal_client::view::service::list_item;
+use shoal_client::view::service::{list_item, replicas_label};
 use shoal_text::words::{natural_cmp, text_or_empty};
 
 use super::cell::Cell;
@@ -73,7 +73,7 @@ pub(super) fn service_table(mut services: Vec<&ServiceRow>) -> TableSection {
         let cells = [
             Cell::object("service", &row.service.name),
             Cell::health(&row.status.health),
-            Cell::listed(&item, "Replicas"),
+            Cell::text(replicas_label(row)),
             Cell::listed(&item, "Mode"),
             Cell::code(&row.image),
             Cell::listed(&item, "Ports"),

@@ -9,13 +9,16 @@ use shoal_client::api::usage::HostUsage;
 use shoal_client::api::volume::VolumeRow;
 use shoal_client::api::why::{Explanation, Fix};
 use shoal_client::api::{ClusterStatus, NodeRow, ServiceRow, SpecNames, TaskRow};
+use shoal_client::view::service::{list_item, replicas_label};
+use shoal_client::view::task::error_text;
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId, VolumeId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::backup::BackupSuccess;
 use shoal_proto::object::health::{Health, HealthState, Problem};
 use shoal_proto::object::node::{Node, NodeDescription};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy};
-use shoal_proto::object::service::{ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
+use shoal_proto::object::service::{SchedulingMode, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::object::update::Approval;
 use shoal_proto::spec::resources::Resources;
@@ -432,4 +435,24 @@ fn running_tasks_are_unknown_without_a_quorum() {
         &html,
         &["Tasks running", "unknown", "10 when the quorum was lost"],
     );
+}
+
+#[test]
+fn a_completed_job_does_not_look_like_a_failure() {
+    let mut job = service_row(1);
+    assert_eq!(replicas_label(&job), "10/10");
+    job.service.settings.mode = SchedulingMode::GlobalJob;
+    (job.running, job.desired, job.completed) = (1, 2, 1);
+    assert_eq!(replicas_label(&job), "1/2 completed, 1 running");
+    (job.running, job.completed) = (0, 2);
+    assert_eq!(replicas_label(&job), "2/2 completed");
+    assert_eq!(list_item(&job).data["Replicas"], "0/2 (2/2 completed)");
+
+    let mut row = task_row(1, 1);
+    row.task.status.state = TaskState::Complete;
+    row.task.status.reason = Some(Box::new(Reason::TaskEnded {
+        exit_code: Some(0),
+        message: String::new(),
+    }));
+    assert_eq!(error_text(&row), "");
 }
