@@ -130,22 +130,19 @@ async fn download(session: &Session, task: &str, args: &CpArgs) -> anyhow::Resul
         match staging {
             Some(staging) => unpack::extract(archive, &staging),
             None => pipe_state(io::copy(&mut archive, &mut io::stdout()).and_then(|_| io::stdout().flush()))
-                .map(|_| Vec::new()),
+                .map(|_| (0, Vec::new())),
         }
     });
-    let mut bytes = 0;
     while let Some(chunk) = stream.output.chunk().await? {
-        bytes += chunk.len() as u64;
         if chunks.send(chunk).await.is_err() {
             break;
         }
     }
     drop(chunks);
-    warn(
-        &writing
-            .await?
-            .with_context(|| format!("cannot write {destination}"))?,
-    );
+    let (bytes, warnings) = writing
+        .await?
+        .with_context(|| format!("cannot write {destination}"))?;
+    warn(&warnings);
     if let Some(files) = files {
         let target = files.finish()?;
         report(
@@ -187,12 +184,13 @@ async fn upload(session: &Session, task: &str, args: &CpArgs) -> anyhow::Result<
     let keeps_owners = args.archive;
     let reading = spawn_blocking(move || {
         let mut writer = BufWriter::with_capacity(CHUNK_BYTES_MAX, ChunkWriter::new(input));
-        let warnings = match local {
+        let (bytes, warnings) = match local {
             Some(local) => local.pack(&name, keeps_owners, &mut writer)?,
-            None => io::copy(&mut io::stdin(), &mut writer).map(|_| Vec::new())?,
+            None => io::copy(&mut io::stdin(), &mut writer).map(|bytes| (bytes, Vec::new()))?,
         };
-        let ChunkWriter { input, bytes } = writer.into_inner().map_err(io::IntoInnerError::into_error)?;
-        ensure!(bytes > 0, "standard input is empty: pipe a tar archive to it");
+        let ChunkWriter { input, bytes: sent } =
+            writer.into_inner().map_err(io::IntoInnerError::into_error)?;
+        ensure!(sent > 0, "standard input is empty: pipe a tar archive to it");
         input.blocking_send(Vec::new()).ok();
         anyhow::Ok((bytes, warnings))
     });
@@ -205,9 +203,14 @@ async fn upload(session: &Session, task: &str, args: &CpArgs) -> anyhow::Result<
     stored?;
     warn(&warnings);
     warn(note_on_other_tasks(session, task).await.as_slice());
+    // An archive from standard input is not parsed here, so its size includes the headers and the padding.
+    let origin = if source == "-" { "of tar data " } else { "" };
     report(
         bytes,
-        &format!("to {}:{destination} on {}", started.task_name, started.node_name),
+        &format!(
+            "{origin}to {}:{destination} on {}",
+            started.task_name, started.node_name
+        ),
     );
     Ok(())
 }
@@ -284,5 +287,30 @@ impl Read for ChunkReader {
             self.chunk = io::Cursor::new(self.receiver.blocking_recv().unwrap_or_default());
         }
         self.chunk.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::{pack, unpack};
+
+    #[test]
+    fn counts_the_content_and_not_the_archive() {
+        let root = tempfile::tempdir().unwrap();
+        let top = root.path().join("top");
+        fs::create_dir(&top).unwrap();
+        fs::write(top.join("a"), "12").unwrap();
+        fs::write(top.join("b"), "345").unwrap();
+        let mut archive: Vec<u8> = Vec::new();
+        let source = pack::Source::open(top.to_str().unwrap(), false).unwrap();
+        assert_eq!(source.pack("top", false, &mut archive).unwrap().0, 5);
+        assert_eq!(
+            unpack::extract(&archive[..], &root.path().join("copy"))
+                .unwrap()
+                .0,
+            5
+        );
     }
 }

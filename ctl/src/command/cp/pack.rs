@@ -31,9 +31,16 @@ impl Source {
         self.metadata.is_dir()
     }
 
-    /// Writes the archive, with `name` as its top-level entry. Returns a warning for each special file, which is left out.
-    pub(super) fn pack(self, name: &str, keeps_owners: bool, out: impl Write) -> anyhow::Result<Vec<String>> {
+    /// Writes the archive, with `name` as its top-level entry. Returns the size of the files, and a warning for each special
+    /// file, which is left out.
+    pub(super) fn pack(
+        self,
+        name: &str,
+        keeps_owners: bool,
+        out: impl Write,
+    ) -> anyhow::Result<(u64, Vec<String>)> {
         let (mut archive, mut warnings) = (tar::Builder::new(out), Vec::new());
+        let mut bytes = 0;
         let mut pending = vec![(self, PathBuf::from(name))];
         while let Some((source, name)) = pending.pop() {
             let context = || format!("cannot read {}", source.path.display());
@@ -46,6 +53,9 @@ impl Source {
                     source.path.display()
                 ));
             }
+            if source.metadata.is_file() {
+                bytes += source.metadata.len();
+            }
             if source.is_directory() {
                 for entry in fs::read_dir(&source.path).with_context(context)? {
                     let entry = entry.with_context(context)?;
@@ -55,7 +65,7 @@ impl Source {
             }
         }
         archive.finish()?;
-        Ok(warnings)
+        Ok((bytes, warnings))
     }
 
     /// Returns false for a type that is not copied.

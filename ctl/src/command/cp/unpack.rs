@@ -82,11 +82,12 @@ impl Download {
     }
 }
 
-/// Extracts an archive into a new directory, and reads it to its end. Returns a warning for each special file, which is
-/// left out. Files belong to the user, and lose their setuid and setgid bits.
-pub(super) fn extract(archive: impl Read, directory: &Path) -> io::Result<Vec<String>> {
+/// Extracts an archive into a new directory, and reads it to its end. Returns the size of the files, and a warning for
+/// each special file, which is left out. Files belong to the user, and lose their setuid and setgid bits.
+pub(super) fn extract(archive: impl Read, directory: &Path) -> io::Result<(u64, Vec<String>)> {
     fs::create_dir(directory)?;
     let (mut archive, mut warnings) = (tar::Archive::new(archive), Vec::new());
+    let mut bytes = 0_u64;
     for entry in archive.entries()? {
         let mut entry = entry?;
         let (path, kind) = (entry.path()?.into_owned(), entry.header().entry_type());
@@ -104,6 +105,7 @@ pub(super) fn extract(archive: impl Read, directory: &Path) -> io::Result<Vec<St
                 path.display()
             )));
         }
+        bytes = bytes.saturating_add(entry.size());
         let unpacked = directory.join(path.strip_prefix("/").unwrap_or(&path));
         if kind.is_dir() && is_directory(&unpacked) {
             // Its files have yet to be written and moved.
@@ -114,7 +116,7 @@ pub(super) fn extract(archive: impl Read, directory: &Path) -> io::Result<Vec<St
         }
     }
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
-    Ok(warnings)
+    Ok((bytes, warnings))
 }
 
 /// Moves a file, link or directory. An existing directory gets the entries of the new one.
