@@ -173,7 +173,9 @@ impl DotenvParser {
         };
         let resolve = |key: &str| lookup(key).or_else(|| defined.get(key).cloned().flatten());
         let expanded = expand(&template, &resolve).map_err(|error| match error {
-            InterpolationError::Required { .. } => Finding::error("", error.to_string()).at(span),
+            InterpolationError::Required { .. }
+            | InterpolationError::TooDeep
+            | InterpolationError::TooLarge => Finding::error("", error.to_string()).at(span),
             // Use a fixed message, because the original one would reveal part of a possibly secret value.
             InterpolationError::Malformed(_) => Finding::error("", STRAY_DOLLAR_MESSAGE).at(span),
         })?;

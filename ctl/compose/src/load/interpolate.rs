@@ -48,8 +48,12 @@ pub enum InterpolationError {
         /// The message after the operator; may be empty.
         message: String,
     },
-    /// The template has invalid syntax or exceeds a limit.
+    /// The template has invalid syntax. The message may quote a part of it.
     Malformed(String),
+    /// Variables are nested deeper than [`MAX_NESTING`].
+    TooDeep,
+    /// The result is larger than [`MAX_VALUE_BYTES`].
+    TooLarge,
 }
 
 impl fmt::Display for InterpolationError {
@@ -60,13 +64,15 @@ impl fmt::Display for InterpolationError {
             }
             Self::Required { name, message } => write!(f, "required variable {name} is missing: {message}"),
             Self::Malformed(message) => f.write_str(message),
+            Self::TooDeep => write!(f, "variables nested more than {MAX_NESTING} deep"),
+            Self::TooLarge => write!(f, "the value exceeds the limit of {MAX_VALUE_BYTES} bytes"),
         }
     }
 }
 
 /// Interpolates one string.
 ///
-/// Fails if a required variable is missing or the template is malformed.
+/// Fails if a required variable is missing, or the template is malformed or exceeds a limit.
 pub fn expand(template: &str, lookup: Lookup<'_>) -> Result<Expanded, InterpolationError> {
     let mut expander = Expander {
         rest: template,
@@ -193,9 +199,7 @@ impl Expander<'_, '_> {
     /// Expands the input up to its end, or up to the brace that closes the enclosing `${`.
     fn text(&mut self, depth: usize) -> Result<String, InterpolationError> {
         if depth > MAX_NESTING {
-            return Err(InterpolationError::Malformed(format!(
-                "variables nested more than {MAX_NESTING} deep"
-            )));
+            return Err(InterpolationError::TooDeep);
         }
         let mut out = String::new();
         let mut open_braces = 0_usize;
@@ -214,9 +218,7 @@ impl Expander<'_, '_> {
                 }
             }
             if out.len() > MAX_VALUE_BYTES {
-                return Err(InterpolationError::Malformed(format!(
-                    "the interpolated value exceeds the limit of {MAX_VALUE_BYTES} bytes"
-                )));
+                return Err(InterpolationError::TooLarge);
             }
         }
         if depth > 0 {

@@ -89,6 +89,17 @@ fn reports_error_locations_and_continues() {
 }
 
 #[test]
+fn names_the_limit_that_a_value_exceeds() {
+    let large = format!("A={}\nB=$A$A", "x".repeat(600_000));
+    assert_eq!(
+        read(&large).1,
+        [".env:2:1: the value exceeds the limit of 1048576 bytes"]
+    );
+    let deep = format!("A={}x{}", "${B:-".repeat(40), "}".repeat(40));
+    assert_eq!(read(&deep).1, [".env:1:1: variables nested more than 32 deep"]);
+}
+
+#[test]
 fn rejects_lines_that_end_with_cr_alone() {
     for text in ["# tags\rA=1\r", "A=1\rB=2"] {
         let (list, messages) = read(text);
