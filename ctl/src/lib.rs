@@ -4,3 +4,4 @@ pub mod cli;
 pub mod command;
 pub mod complete;
 pub mod flags;
+mod input;

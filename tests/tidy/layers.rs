@@ -205,7 +205,7 @@ const LAYERINGS: &[Layering] = &[
     Layering {
         directory: "ctl/src",
         module: "crate",
-        layers: &[&["flags"], &["complete"], &["command"], &["cli"]],
+        layers: &[&["input"], &["flags"], &["complete"], &["command"], &["cli"]],
     },
     Layering {
         directory: "agent/src",

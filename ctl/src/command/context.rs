@@ -13,6 +13,7 @@ use shoal_terminal::render::output::{PrintArgs, print_line, print_list};
 use shoal_text::words::text_or_empty;
 
 use super::{for_each, warn};
+use crate::input::{CREDENTIAL_BYTES_MAX, read_text};
 
 /// Subcommands of `shoal context`.
 #[derive(Debug, Subcommand)]
@@ -102,7 +103,8 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
         );
     }
     let text = if args.token == "-" {
-        std::io::read_to_string(std::io::stdin()).context("cannot read the token from standard input")?
+        read_text(std::io::stdin(), CREDENTIAL_BYTES_MAX)
+            .context("cannot read the token from standard input")?
     } else {
         args.token
     };

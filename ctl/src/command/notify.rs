@@ -19,6 +19,7 @@ use shoal_text::escape;
 
 use super::ingress::read_pem;
 use super::write_each;
+use crate::input::{CREDENTIAL_BYTES_MAX, read_line};
 
 /// Subcommands of `shoal notify`.
 #[derive(Debug, Subcommand)]
@@ -105,9 +106,7 @@ impl NotifyCommand {
 async fn add(session: &Session, args: NotifyAddArgs) -> anyhow::Result<Exit> {
     let (name, mut url) = (args.name, args.url);
     if url == "-" {
-        url.clear();
-        std::io::stdin()
-            .read_line(&mut url)
+        url = read_line(std::io::stdin().lock(), CREDENTIAL_BYTES_MAX)
             .context("cannot read the URL from standard input")?;
     }
     let kind = choose_kind(args.kind, &url);

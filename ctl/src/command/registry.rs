@@ -1,6 +1,6 @@
 //! `shoal registry`: manages the registry credentials that the cluster uses to pull images.
 
-use std::io::{BufRead as _, IsTerminal as _};
+use std::io::IsTerminal as _;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
@@ -15,6 +15,7 @@ use shoal_terminal::render::listing::{Listing, ViewArgs};
 use shoal_terminal::render::output::print_line;
 
 use super::warn;
+use crate::input::{CREDENTIAL_BYTES_MAX, read_line};
 
 /// Subcommands of `shoal registry`.
 #[derive(Debug, Subcommand)]
@@ -68,10 +69,7 @@ async fn login(session: &Session, args: LoginArgs) -> anyhow::Result<Exit> {
     if !args.password_stdin && std::io::stdin().is_terminal() {
         bail!("a password typed here would be visible: pass it on standard input with --password-stdin");
     }
-    let mut password = String::new();
-    std::io::stdin()
-        .lock()
-        .read_line(&mut password)
+    let password = read_line(std::io::stdin().lock(), CREDENTIAL_BYTES_MAX)
         .context("cannot read the password from standard input")?;
     let password = password.trim_end_matches(['\r', '\n']).to_owned();
     if password.is_empty() {

@@ -1,6 +1,8 @@
 //! Flags for the container's process, environment and privileges.
 
 use anyhow::{Context as _, bail};
+use shoal_compose::source::MAX_FILE_BYTES;
+use shoal_proto::limits::LIST_ENTRIES_MAX;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::container::{ContainerSpec, Ulimit};
 use shoal_proto::spec::docker_api::DockerApi;
@@ -8,6 +10,7 @@ use shoal_text::values::{env_file_text, normalize_capability, parse_duration_ms}
 
 use super::FlagAction::{Set, Switch, Unsupported};
 use super::{Flag, insert, parse_key_value, remove, remove_by, remove_key, set};
+use crate::input::read_text;
 
 pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     &mut spec.template.container
@@ -273,7 +276,9 @@ pub(crate) fn set_env(list: &mut Vec<String>, entry: &str) -> anyhow::Result<()>
 /// Applies [`set_env`] to each line of a file, skipping blank lines and comments.
 pub(crate) fn set_env_from_file(list: &mut Vec<String>, path: &str) -> anyhow::Result<()> {
     let cannot_read = || format!("cannot read {path}");
-    let content = std::fs::read_to_string(path).with_context(cannot_read)?;
+    let content = std::fs::File::open(path)
+        .and_then(|file| read_text(file, MAX_FILE_BYTES))
+        .with_context(cannot_read)?;
     let text = env_file_text(&content).with_context(cannot_read)?;
     for line in text
         .lines()
@@ -281,6 +286,9 @@ pub(crate) fn set_env_from_file(list: &mut Vec<String>, path: &str) -> anyhow::R
         .filter(|l| !l.is_empty() && !l.starts_with('#'))
     {
         set_env(list, line)?;
+        if list.len() > LIST_ENTRIES_MAX {
+            bail!("{path} sets too many variables, the limit is {LIST_ENTRIES_MAX}");
+        }
     }
     Ok(())
 }

@@ -282,7 +282,7 @@ fn publish_accepts_host_ip_and_prefer_local() {
 }
 
 #[test]
-fn reads_an_env_file_or_rejects_its_line_endings() {
+fn reads_an_env_file_or_rejects_its_line_endings_or_size() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let read = |text: &str| {
         std::fs::write(file.path(), text).unwrap();
@@ -302,6 +302,8 @@ fn reads_an_env_file_or_rejects_its_line_endings() {
         format!("{error:#}").contains("save it with LF or CRLF"),
         "{error:#}"
     );
+    let error = read(&"#".repeat(3 << 20)).unwrap_err();
+    assert!(format!("{error:#}").contains("it is too large"), "{error:#}");
 }
 
 #[test]

@@ -19,6 +19,8 @@ use shoal_terminal::render::output::{print_line, write_stdout};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
+use crate::input::{CREDENTIAL_BYTES_MAX, read_text};
+
 pub(super) const INIT_HELP: &str = "Needs root, and Shoal installed on this host. On a manager, it only prints the commands again. \
     `shoal cluster create` does all this for several hosts over SSH.\n\nExample:\n  shoal cluster init --advertise eth1";
 pub(super) const JOIN_HELP: &str = "Needs root, and Shoal installed on this host. The token decides whether the host becomes a \
@@ -220,14 +222,13 @@ impl LocalNodeArgs {
 
 fn read_token(file: Option<&Path>) -> anyhow::Result<JoinToken> {
     let text = match (file, std::env::var("SHOAL_TOKEN")) {
-        (Some(file), _) => {
-            std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?
-        }
+        (Some(file), _) => std::fs::File::open(file)
+            .and_then(|file| read_text(file, CREDENTIAL_BYTES_MAX))
+            .with_context(|| format!("cannot read {}", file.display()))?,
         (None, Ok(token)) => token,
         (None, Err(_)) if std::io::stdin().is_terminal() => String::new(),
-        (None, Err(_)) => {
-            std::io::read_to_string(std::io::stdin()).context("cannot read the token from standard input")?
-        }
+        (None, Err(_)) => read_text(std::io::stdin(), CREDENTIAL_BYTES_MAX)
+            .context("cannot read the token from standard input")?,
     };
     ensure!(
         !text.trim().is_empty(),
