@@ -45,7 +45,7 @@ use crate::command::{
     mut_subcommands = short_names::add_stack_option
 )]
 pub struct Cli {
-    /// Manager to connect to: HOST:PORT or ssh://HOST, with the context's certificate, or unix:///PATH
+    /// Managers to try with the context's certificate, as HOST:PORT or ssh://HOST and separated by commas; or unix:///PATH
     // Not a global option, as in Docker, because `service create --host` adds an entry to `/etc/hosts`.
     #[arg(long, env = "SHOAL_HOST", value_name = "ADDR")]
     pub host: Option<String>,

@@ -58,7 +58,7 @@ pub use events::{EventStream, WatchItem, WatchStart, WatchedObject};
 pub use keys::CaStatus;
 pub use names::{NameQuery, ObjectName};
 pub use node::TokenKind;
-pub use route::{is_ssh, parse_manager_address, redeem_token};
+pub use route::{is_ssh, parse_manager_addresses, redeem_token};
 pub use service::{ImageLookup, LogGap, LogLine, ReleaseTarget, RollbackOptions};
 use shoal_identity::IdentityDir;
 use shoal_proto::id::NodeId;

@@ -4,11 +4,11 @@
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_client::api::{CREDENTIAL_VARIABLE, is_ssh, parse_manager_address, redeem_token};
+use shoal_client::api::{CREDENTIAL_VARIABLE, is_ssh, parse_manager_addresses, redeem_token};
 use shoal_client::context::ContextStore;
-use shoal_client::exit::{Exit, usage_error};
+use shoal_client::exit::Exit;
 use shoal_client::view::ListItem;
-use shoal_identity::{IdentityDir, JoinToken, MANAGERS_MAX, Membership, PortableCredential};
+use shoal_identity::{IdentityDir, JoinToken, Membership, PortableCredential};
 use shoal_terminal::render::output::{PrintArgs, print_line, print_list};
 use shoal_text::words::text_or_empty;
 
@@ -112,7 +112,12 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
         bail!("this is a credential, which needs no context: set it as {CREDENTIAL_VARIABLE}");
     }
     let token: JoinToken = text.trim().parse()?;
-    save(&folder, &token, parse_managers(&args.manager)?).await?;
+    save(
+        &folder,
+        &token,
+        parse_manager_addresses(&args.manager, "--manager")?,
+    )
+    .await?;
     if contexts.current().is_none() {
         contexts.set_current(&args.name)?;
     }
@@ -121,23 +126,16 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
 }
 
 fn update(contexts: &ContextStore, name: &str, managers: &str) -> anyhow::Result<()> {
-    let (folder, managers) = (contexts.existing(name)?, parse_managers(managers)?);
+    let (folder, managers) = (
+        contexts.existing(name)?,
+        parse_manager_addresses(managers, "--manager")?,
+    );
     let stored = folder
         .membership(None)?
         .with_context(|| format!("context {name} is corrupt: remove it, and create it again"))?;
     folder.write_membership(&Membership { managers, ..stored })?;
     print_line(name);
     Ok(())
-}
-
-fn parse_managers(list: &str) -> anyhow::Result<Vec<String>> {
-    let managers: Vec<_> = list.split(',').map(str::trim).collect();
-    if managers.len() > MANAGERS_MAX || managers.contains(&"") {
-        return Err(usage_error(format!(
-            "--manager takes 1 to {MANAGERS_MAX} addresses, separated by commas"
-        )));
-    }
-    managers.into_iter().map(parse_manager_address).collect()
 }
 
 /// Exchanges an operator's token with the first of `managers`, and saves the certificate in a context's folder.

@@ -187,6 +187,9 @@ fn context_outlives_a_manager_and_keeps_the_role(bed: &Bed) -> Result<()> {
         "context update eve --manager ssh://h1,ssh://bob@h2 && shoal --context eve node ls",
     )?
     .ok()?;
+    let from_ci = "SHOAL_CREDENTIAL=$(shoal operator add runner --role deployer --credential -q) \
+        SHOAL_HOST=ssh://h4/10.99.0.11,ssh://h4/10.99.0.12 shoal operator whoami";
+    assert_output(&workstation(bed).exec(from_ci)?, 0, &["deployer"]);
     let upgrade = format!(
         "cluster upgrade --package {} bob@h2",
         package::shared_tarball(bed)?

@@ -1,4 +1,4 @@
-//! Connects to a manager: the `--host` address, one of the context's managers in random order, or the local
+//! Connects to a manager: one of the `--host` addresses or of the context's managers, in random order, or the local
 //! socket. Also keeps the context's certificate and manager list up to date.
 //!
 //! A context is a named directory on the operator's workstation, with a client certificate and the addresses
@@ -17,7 +17,7 @@ use shoal_proto::time::Timestamp;
 use tonic::transport::Channel;
 
 use super::race;
-use super::route::{self, is_ssh, parse_manager_address};
+use super::route::{self, is_ssh, parse_manager_addresses};
 use crate::context::ContextStore;
 use crate::exit::{Exit, ExitError, usage_error};
 use crate::ssh::{self, Prompts};
@@ -28,6 +28,9 @@ pub const LOCAL_SOCKET: &str = "/run/shoal/manager.sock";
 
 /// The environment variable with a credential that takes the place of a context.
 pub const CREDENTIAL_VARIABLE: &str = "SHOAL_CREDENTIAL";
+
+/// The source of the addresses that replace a context's, for messages.
+const HOST_OPTION: &str = "--host or SHOAL_HOST";
 
 /// The cluster endpoint to connect to.
 #[derive(Debug, Clone)]
@@ -40,8 +43,8 @@ pub enum ConnectTarget {
         name: String,
         /// The directory with the certificate, root CA and manager addresses.
         folder: IdentityDir,
-        /// The `--host` address. If set, no other manager is tried.
-        host_address: Option<String>,
+        /// The `--host` addresses. If set, no other manager is tried.
+        host_addresses: Option<Vec<String>>,
     },
     /// The managers of the credential in [`CREDENTIAL_VARIABLE`], over mTLS. Nothing is written to disk.
     Credential(PortableCredential),
@@ -65,7 +68,7 @@ pub(super) struct ManagerConnection {
 
 impl ConnectTarget {
     /// Resolves the target. In order of precedence: a socket in `host` (`--host` or `SHOAL_HOST`), the named
-    /// context, [`CREDENTIAL_VARIABLE`], the current context, the local socket. An address in `host` replaces the
+    /// context, [`CREDENTIAL_VARIABLE`], the current context, the local socket. Addresses in `host` replace the
     /// managers of a context or credential.
     ///
     /// Fails if the named context does not exist, the credential is invalid, or there is no target at all.
@@ -89,7 +92,7 @@ impl ConnectTarget {
             _ => usage_error(format!("{CREDENTIAL_VARIABLE} is invalid: {error}")),
         })?;
         if let Some(host) = host {
-            credential.managers = vec![parse_manager_address(host)?];
+            credential.managers = parse_manager_addresses(host, HOST_OPTION)?;
         }
         Ok(Self::Credential(credential))
     }
@@ -126,16 +129,19 @@ impl ConnectTarget {
         if let Some(socket) = Self::socket(host) {
             return Ok(socket);
         }
-        let host_address = host.map(parse_manager_address).transpose()?;
+        let host_addresses = host
+            .map(|list| parse_manager_addresses(list, HOST_OPTION))
+            .transpose()?;
         if let Some(name) = context.map(str::to_owned).or_else(|| contexts.current()) {
             let folder = contexts.existing(&name)?;
             return Ok(Self::Context {
                 name,
                 folder,
-                host_address,
+                host_addresses,
             });
         }
-        if let Some(address) = host_address {
+        if let Some(addresses) = host_addresses {
+            let address = addresses.join(",");
             return Err(anyhow!(
                 "a certificate is required to connect to {address}: get one with `shoal context create \
                  NAME --manager {address} --token TOKEN`"
@@ -178,13 +184,11 @@ impl ConnectTarget {
             Self::Context {
                 name,
                 folder,
-                host_address,
+                host_addresses,
             } => {
                 let stored = StoredContext::load(name, folder)?;
-                let addresses = match host_address {
-                    Some(address) => vec![address.clone()],
-                    None => dial_order(stored.membership.managers.clone(), failed_address),
-                };
+                let addresses = host_addresses.as_ref().unwrap_or(&stored.membership.managers);
+                let addresses = dial_order(addresses.clone(), failed_address);
                 stored.connect(name, folder, addresses, mode).await
             }
         }
@@ -270,8 +274,10 @@ async fn dial_any(
     }
     let reasons: Vec<_> = errors.iter().map(|error| format!("{error:#}")).collect();
     let reasons = reasons.join("; ");
-    // Such a context does not discover managers.
-    let others = if uses_ssh {
+    // Neither a credential nor a context that uses SSH discovers managers.
+    let others = if origin == CREDENTIAL_VARIABLE {
+        ", or list other managers in SHOAL_HOST, separated by commas"
+    } else if uses_ssh {
         ", or name other managers with `shoal context update`"
     } else {
         ""

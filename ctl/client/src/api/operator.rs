@@ -38,8 +38,11 @@ impl ClusterClient {
         let is_default = |path: &Path| matches!(ConnectTarget::find(None, None), Ok(ConnectTarget::Socket(default)) if default == path);
         let (host, context) = match &self.target {
             ConnectTarget::Context {
-                name, host_address, ..
-            } => (host_address.clone(), Some(name.clone())),
+                name, host_addresses, ..
+            } => (
+                host_addresses.as_ref().map(|addresses| addresses.join(",")),
+                Some(name.clone()),
+            ),
             ConnectTarget::Socket(path) if !is_default(path) => {
                 (Some(format!("unix://{}", path.display())), None)
             }

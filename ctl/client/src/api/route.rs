@@ -1,8 +1,8 @@
 //! Dials a manager's address, which is either `host:port` or an `ssh://` URL.
 
 use shoal_identity::{
-    Applicant, DialError, ExpectedPeer, JoinError, JoinOutcome, JoinToken, LiveCredentials, Role,
-    with_default_port,
+    Applicant, DialError, ExpectedPeer, JoinError, JoinOutcome, JoinToken, LiveCredentials, MANAGERS_MAX,
+    Role, with_default_port,
 };
 use tonic::transport::Channel;
 
@@ -13,8 +13,22 @@ pub fn is_ssh(address: &str) -> bool {
     address.starts_with(SCHEME)
 }
 
-/// Validates an address that the user typed, and adds the default port to a direct one.
-pub fn parse_manager_address(text: &str) -> anyhow::Result<String> {
+/// Parses the comma-separated addresses that the user has given to `option`.
+pub fn parse_manager_addresses(list: &str, option: &str) -> anyhow::Result<Vec<String>> {
+    let addresses: Vec<_> = list.split(',').map(str::trim).collect();
+    let is_invalid = |address: &&str| {
+        address.is_empty() || address.contains(char::is_whitespace) || address.starts_with("unix://")
+    };
+    if addresses.len() > MANAGERS_MAX || addresses.iter().any(is_invalid) {
+        return Err(usage_error(format!(
+            "{option} takes 1 to {MANAGERS_MAX} addresses, separated by commas, each HOST:PORT or ssh://HOST"
+        )));
+    }
+    addresses.into_iter().map(parse_manager_address).collect()
+}
+
+/// Validates an address, and adds the default port to a direct one.
+fn parse_manager_address(text: &str) -> anyhow::Result<String> {
     if is_ssh(text) {
         text.parse::<SshTunnel>().map_err(usage_error)?;
         return Ok(text.to_owned());

@@ -12,12 +12,14 @@ use std::sync::{Arc, Mutex};
 use shoal_identity::{AcceptLimits, Certificate, IdentityDir, LiveCredentials, PrivateKey, Role, accept};
 use shoal_proto::wire;
 use shoal_proto::wire::ca_server::{Ca, CaServer};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tonic::{Request, Response, Status};
 
 use super::{ConnectTarget, dial_order, merge_managers, same_addresses, updated_managers};
 use crate::api::tests::fixture::{DAY_MS, TestCa, manager, operator};
 use crate::clock;
+use crate::context::ContextStore;
+use crate::exit::{self, Exit};
 
 fn strings(all: &[&str]) -> Vec<String> {
     all.iter().map(|address| (*address).to_owned()).collect()
@@ -131,7 +133,7 @@ impl Ca for FakeCaServer {
 
 /// A context with a certificate of a given age and remaining lifetime, and the fake manager it points to.
 struct Workstation {
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
     folder: IdentityDir,
     target: ConnectTarget,
     renewals: Arc<AtomicUsize>,
@@ -171,7 +173,7 @@ impl Workstation {
         tokio::spawn(server.serve_with_incoming(incoming));
         // Create the context `prod`, which points to it.
         let dir = tempfile::tempdir().unwrap();
-        let folder = IdentityDir::new(dir.path().join("prod"));
+        let folder = ContextStore::in_dir(dir.path()).folder("prod").unwrap();
         let credentials = ca.issue(
             operator(),
             key,
@@ -182,10 +184,10 @@ impl Workstation {
         let target = ConnectTarget::Context {
             name: "prod".to_owned(),
             folder: folder.clone(),
-            host_address: None,
+            host_addresses: None,
         };
         Self {
-            _dir: dir,
+            dir,
             folder,
             target,
             renewals,
@@ -232,6 +234,34 @@ async fn renews_a_certificate_past_half_its_lifetime() {
         .await
         .unwrap();
     assert_eq!(workstation.renewals.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn host_takes_several_addresses_and_fails_over() {
+    let workstation = Workstation::new(RenewalBehavior::Renews, DAY_MS, 80 * DAY_MS as i64).await;
+    let contexts = ContextStore::in_dir(workstation.dir.path());
+    let find = |host: &str| ConnectTarget::find_in(&contexts, Some(host), Some("prod"));
+    let managers = workstation.folder.membership(None).unwrap().unwrap().managers;
+    // A socket that is bound and does not listen refuses connections.
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let (live, dead) = (managers[0].as_str(), closed.local_addr().unwrap());
+
+    let target = find(&format!("{dead}, {live}")).unwrap();
+    // The live manager is dialled last.
+    let connection = target
+        .connect(Some(live), super::ConnectMode::Full)
+        .await
+        .unwrap();
+    assert_eq!(connection.address.as_deref(), Some(live));
+
+    for invalid in ["", "a,", "a b", "a,unix:///b", "ssh://a,ssh://-b"] {
+        assert_eq!(
+            exit::from_error(&find(invalid).unwrap_err()),
+            Exit::Usage,
+            "{invalid:?}"
+        );
+    }
 }
 
 #[tokio::test]
