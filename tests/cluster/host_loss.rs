@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use shoal_bed::registry::{Access, Registry};
-use shoal_bed::{Bed, Engine, Host, Result, image, wait_for};
+use shoal_bed::{Bed, Engine, Host, Result, image, ssh, wait_for};
 
 use crate::setup::{assert_output, bed_with_workstation, shoal, workstation};
 
@@ -41,6 +41,7 @@ shoal_tests::scenarios!(
         services_return_and_spread_after_each_power_cut,
         reboots_continue_after_an_interruption_and_fail_no_request,
         second_reboot_waits_for_a_slow_replica_and_keeps_a_new_availability,
+        password_is_asked_visibly_once_before_a_reboot_and_once_after_it,
     ]
 );
 
@@ -242,4 +243,30 @@ fn second_reboot_waits_for_a_slow_replica_and_keeps_a_new_availability(bed: &Bed
     assert_eq!(availability.ok()?, "active");
     assert!(!rounds.concat().contains(&1), "{rounds:?}");
     shoal(bed, "service scale shop_slow=0")?.ok().map(drop)
+}
+
+/// The connection to the cluster goes through the rebooted host too.
+fn password_is_asked_visibly_once_before_a_reboot_and_once_after_it(bed: &Bed) -> Result<()> {
+    let host = bed.host(3);
+    ssh::add_user(host, "eve", "NOPASSWD: ALL")?;
+    host.sh("echo 'eve:open sesame' | chpasswd && mv /home/eve/.ssh /home/eve/keys")?;
+    workstation(bed).wait_sh("a healthy cluster", TIMEOUT, "shoal node reboot h3 --dry-run")?;
+    let typed = "rm -f screen; for n in 1 2; do \
+        timeout 200 sh -c \"until [ \\$(cat screen | grep -c password:) -ge $n ]; do sleep 0.2; done; sleep 1\"; \
+        echo 'open sesame'; done | \
+        TERM=xterm script -qfec 'shoal --host ssh://eve@h3 node reboot --force h3=eve@h3' screen";
+    let output = workstation(bed).exec_with_timeout(TIMEOUT, typed);
+    // The context has saved this login.
+    host.sh("mv /home/eve/keys /home/eve/.ssh")?;
+    let output = output?;
+    assert_output(&output, 0, &["rebooted 1 host"]);
+    // A spinner would be drawn between a prompt and the end of its line.
+    let screen = output.text();
+    let is_intact = |line: &&str| line.trim_end().ends_with("password:");
+    let (prompts, intact) = (
+        screen.matches("password:").count(),
+        screen.lines().filter(is_intact).count(),
+    );
+    assert_eq!((prompts, intact), (2, 2), "{screen}");
+    Ok(())
 }

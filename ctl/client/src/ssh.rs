@@ -5,6 +5,7 @@
 
 mod destination;
 pub mod failure;
+mod prompt;
 mod sharing;
 mod tunnel;
 
@@ -14,7 +15,8 @@ use std::os::fd::OwnedFd;
 pub use destination::Destination;
 pub(crate) use destination::SCHEME;
 pub use failure::PromptNeeded;
-pub use sharing::{SshSettings, lend_connection};
+pub use prompt::{PromptListener, PromptPhase, PromptTurn};
+pub use sharing::{MASTER_ONLY, SHARED_TIMEOUT, SshSettings, lend_connection};
 pub use tunnel::SshTunnel;
 
 /// Whether `ssh` and `sudo` may prompt on the terminal, for a password or to accept a host key.

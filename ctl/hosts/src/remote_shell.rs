@@ -1,25 +1,29 @@
 //! Runs commands as root on a host, over one shared SSH connection.
 //!
-//! The first `ssh` is the control master, so the user authenticates once. Its remote command creates a staging
-//! directory, waits until this process exits or is killed, and then deletes the directory. Every word of a remote
-//! command is quoted, and secrets travel on standard input.
+//! The first `ssh` is the control master, or borrows a running one, so the user authenticates once. Its remote command
+//! creates a staging directory, waits until this process exits or is killed, and then deletes the directory. Every word
+//! of a remote command is quoted, and secrets travel on standard input.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, bail};
 use shoal_client::ssh::{
-    Destination, PromptNeeded, Prompts, SshSettings, attach_stream, failure, lend_connection,
+    Destination, MASTER_ONLY, PromptNeeded, PromptTurn, Prompts, SHARED_TIMEOUT, SshSettings, attach_stream,
+    failure, lend_connection,
 };
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
-/// The remote command of the master. The scripts here are single lines without backslashes, because the login shell,
+/// The remote command of the first `ssh`. The scripts here are single lines without backslashes, because the login shell,
 /// which may be csh or fish, reads them first.
 const HOLD_STAGING: &str = r#"dir=$(mktemp -d /var/tmp/shoal-setup.XXXXXX) || exit; echo "shoal-ready $(id -u) $dir"; cat >/dev/null; flock "$dir" rm -rf "$dir""#;
 const SOCKET: &str = "ssh";
+const BE_MASTER: &[&str] = &["-o", "ControlMaster=yes", "-o", "ControlPersist=no"];
+const USE_MASTER: &[&str] = &["-o", "ControlMaster=no"];
 const READY_MARK: &str = "shoal-ready ";
 
 /// Wraps every root command. The output is collected, so that a lost connection cannot kill the command halfway with
@@ -45,9 +49,12 @@ enum Elevation {
 /// A logged-in connection to a host. Dropping it disconnects.
 pub struct RemoteShell {
     destination: Destination,
-    /// Holds the control socket.
-    control: TempDir,
-    _master: Child,
+    settings: SshSettings,
+    /// The master's control socket.
+    socket: PathBuf,
+    /// Holds the socket, unless the master is borrowed.
+    _control: Option<TempDir>,
+    _first: Child,
     /// A directory on the host for uploads.
     pub staging: String,
     elevation: Elevation,
@@ -56,6 +63,7 @@ pub struct RemoteShell {
 impl RemoteShell {
     /// Logs in, and checks that the user is root or may use `sudo`.
     pub async fn open(destination: &Destination, prompts: Prompts) -> anyhow::Result<Self> {
+        let _turn = PromptTurn::take(prompts).await;
         let (mut shell, is_root) = Self::log_in(destination, prompts).await?;
         if !is_root {
             shell.elevate(prompts).await?;
@@ -65,6 +73,7 @@ impl RemoteShell {
 
     /// Like [`Self::open`], but needs `sudo` only if the user cannot write to `path`. For [`Self::stream`].
     pub async fn open_for(destination: &Destination, path: &str, prompts: Prompts) -> anyhow::Result<Self> {
+        let _turn = PromptTurn::take(prompts).await;
         let (mut shell, is_root) = Self::log_in(destination, prompts).await?;
         if !is_root && shell.execute(&["test", "-w", path], b"").await.is_err() {
             shell.elevate(prompts).await?;
@@ -74,42 +83,62 @@ impl RemoteShell {
 
     /// Also returns whether the user is root.
     async fn log_in(destination: &Destination, prompts: Prompts) -> anyhow::Result<(Self, bool)> {
+        let settings = SshSettings::read(destination).await;
         if prompts == Prompts::Never {
-            SshSettings::read(destination).await.check_unattended()?;
+            settings.check_unattended()?;
+        } else if let Some(socket) = settings.master() {
+            let options = [USE_MASTER, MASTER_ONLY].concat();
+            let borrowing = Self::start(destination, &settings, socket, None, &options);
+            if let Ok(Ok(started)) = timeout(SHARED_TIMEOUT, borrowing).await {
+                return Ok(started);
+            }
         }
         let control = tempfile::tempdir().context("cannot create a temporary directory")?;
-        let socket = control_path(control.path());
-        let options = [
-            &[
-                "-S",
-                &socket,
-                "-o",
-                "ControlMaster=yes",
-                "-o",
-                "ControlPersist=no",
-            ],
-            prompts.ssh_options(),
-        ];
-        let mut master = spawn(
-            destination.command(&options.concat()),
+        let socket = control.path().join(SOCKET);
+        let options = [BE_MASTER, prompts.ssh_options()].concat();
+        Self::start(destination, &settings, &socket, Some(control), &options).await
+    }
+
+    /// Starts the first `ssh`, and waits for the staging directory.
+    async fn start(
+        destination: &Destination,
+        settings: &SshSettings,
+        socket: &Path,
+        control: Option<TempDir>,
+        options: &[&str],
+    ) -> anyhow::Result<(Self, bool)> {
+        let mut first = spawn(
+            with_socket(destination, socket, options),
             &["sh", "-c", HOLD_STAGING],
         )?;
-        let Some((user_id, staging)) = read_ready_line(&mut master).await else {
-            let output = master.wait_with_output().await?;
+        let Some((user_id, staging)) = read_ready_line(&mut first).await else {
+            let output = first.wait_with_output().await?;
             bail!(failure::explain(
                 destination,
                 &String::from_utf8_lossy(&output.stderr)
             ));
         };
-        lend_connection(destination, control.path().join(SOCKET));
+        lend_connection(destination, socket.to_owned());
         let shell = Self {
             destination: destination.clone(),
-            control,
-            _master: master,
+            settings: settings.clone(),
+            socket: socket.to_owned(),
+            _control: control,
+            _first: first,
             staging,
             elevation: Elevation::NotNeeded,
         };
         Ok((shell, user_id == "0"))
+    }
+
+    /// Returns whether the connection is still open. The master deletes its socket when it exits.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.socket.exists()
+    }
+
+    /// Returns whether another login could prompt for a jump host's password, even while this host is down.
+    pub(crate) fn may_prompt_for_jump_host(&self) -> bool {
+        self.settings.check_unattended().is_err()
     }
 
     async fn elevate(&mut self, prompts: Prompts) -> anyhow::Result<()> {
@@ -193,7 +222,8 @@ impl RemoteShell {
     /// Starts a command, and returns a stream to its standard input and output. It ends when the stream is closed.
     pub async fn stream(&self, words: &[&str]) -> anyhow::Result<UnixStream> {
         let (sudo, password) = self.sudo();
-        let mut command = self.command();
+        // A migration shows no live display, and should outlast its master.
+        let mut command = self.command_with(Prompts::Never.ssh_options());
         let mut stream = attach_stream(command.arg(shell_words::join([sudo, words].concat())))?;
         command
             .kill_on_drop(false)
@@ -225,9 +255,11 @@ impl RemoteShell {
 
     /// Returns an `ssh` that uses the shared connection.
     fn command(&self) -> Command {
-        let socket = control_path(self.control.path());
-        let options = ["-S", &socket, "-o", "ControlMaster=no", "-o", "BatchMode=yes"];
-        self.destination.command(&options)
+        self.command_with(self.settings.unattended_options())
+    }
+
+    fn command_with(&self, options: &[&str]) -> Command {
+        with_socket(&self.destination, &self.socket, &[USE_MASTER, options].concat())
     }
 
     async fn execute(&self, words: &[&str], input: &[u8]) -> anyhow::Result<String> {
@@ -260,9 +292,11 @@ async fn await_start(output: &mut (impl AsyncRead + Unpin)) -> std::io::Result<(
     Ok(())
 }
 
-/// Returns the socket's path in the syntax of `ControlPath`, where `%` starts a placeholder.
-fn control_path(directory: &Path) -> String {
-    directory.join(SOCKET).to_string_lossy().replace('%', "%%")
+/// Returns an `ssh` with the control socket at `socket`.
+fn with_socket(destination: &Destination, socket: &Path, options: &[&str]) -> Command {
+    // In a `ControlPath`, `%` starts a placeholder.
+    let socket = socket.to_string_lossy().replace('%', "%%");
+    destination.command(&[["-S", socket.as_str()].as_slice(), options].concat())
 }
 
 /// Starts `ssh` with `words` as the remote command.
@@ -277,8 +311,8 @@ fn spawn(mut ssh: Command, words: &[&str]) -> anyhow::Result<Child> {
 }
 
 /// Returns the user id and the staging directory, after any text that the login scripts print.
-async fn read_ready_line(master: &mut Child) -> Option<(String, String)> {
-    let mut lines = BufReader::new(master.stdout.as_mut()?).split(b'\n');
+async fn read_ready_line(ssh: &mut Child) -> Option<(String, String)> {
+    let mut lines = BufReader::new(ssh.stdout.as_mut()?).split(b'\n');
     loop {
         let line = lines.next_segment().await.ok()??;
         if let Some((_, values)) = String::from_utf8_lossy(&line).split_once(READY_MARK) {

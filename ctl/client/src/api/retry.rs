@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use super::conflict::WriteConflict;
 use super::{AGE_METADATA, ClusterClient, ConnectMode, Control, Freshness, is_retryable, status_to_error};
 use crate::notice;
+use crate::ssh::PromptTurn;
 
 /// How long a call is retried while there is no leader. Longer than any election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -55,7 +56,12 @@ impl ClusterClient {
         let mut call = Box::pin(self.retry(request, is_write, method));
         tokio::select! {
             result = &mut call => return result,
-            () = sleep(SLOW_CALL_THRESHOLD), if !is_quiet => notice::send(&format!("waiting for the cluster to {}", describe_request(std::any::type_name::<Q>()))),
+            () = sleep(SLOW_CALL_THRESHOLD), if !is_quiet => {}
+        }
+        // A call that waits for a password is not slow, and the notice would follow the prompt on its line.
+        if !PromptTurn::is_taken() {
+            let action = describe_request(std::any::type_name::<Q>());
+            notice::send(&format!("waiting for the cluster to {action}"));
         }
         call.await
     }

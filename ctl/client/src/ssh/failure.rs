@@ -8,6 +8,8 @@ use super::Destination;
 
 /// The server's response to a forwarding request that its configuration forbids.
 pub(crate) const FORWARDING_PROHIBITED: &str = "administratively prohibited";
+/// A master's response to a forwarding request that has failed for any reason. The master itself works.
+pub(super) const FORWARDING_REFUSED: &str = "Session open refused by peer";
 
 /// A failure of a login without prompts that might not occur with them.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +41,7 @@ pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
         anyhow!(
             "its sshd forbids port forwarding, which an ssh:// context needs: set `AllowTcpForwarding local` there"
         )
-    } else if stderr.contains("Session open refused by peer") {
+    } else if stderr.contains(FORWARDING_REFUSED) {
         // A shared connection does not report the reason.
         anyhow!(
             "SSH works, but the manager does not accept connections, or its sshd lacks `AllowTcpForwarding local`"
@@ -51,6 +53,8 @@ pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
         PromptNeeded(format!("{line} Check the user, and that `ssh {url}` logs in")).into()
     } else {
         let cause = line_with("ssh: ").or_else(|| lines().next_back());
+        // `ssh` has no name for the peer of a proxy command.
+        let cause = cause.filter(|line| !line.contains("UNKNOWN port"));
         let cause = cause.unwrap_or("the SSH connection was closed");
         anyhow!("{cause}; check that the host is up, and that `ssh {url}` logs in")
     }
@@ -89,6 +93,10 @@ mod tests {
                 "No route to host; check that the host is up",
             ),
             ("", "the SSH connection was closed"),
+            (
+                "Connection closed by UNKNOWN port 65535",
+                "the SSH connection was closed",
+            ),
         ] {
             let error = explain(&destination, stderr);
             let needs_prompt = ["not known", "(publickey)"]

@@ -1,7 +1,7 @@
 //! Lets tunnels share one SSH login, so that a person authenticates once and a server's rate limit is not reached.
 //!
 //! The first tunnel leaves a control master behind, which exits a minute after its last use. A setup that is logged in
-//! lends its own master instead.
+//! lends its own master instead, and one that would have to prompt borrows the tunnels' master.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -9,10 +9,17 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use shoal_proto::digest::Digest;
 
 use super::{Destination, PromptNeeded, Prompts};
+
+/// Options with which `ssh` fails if its master is gone, instead of logging in.
+pub const MASTER_ONLY: &[&str] = &["-o", "BatchMode=yes", "-o", "ProxyCommand=false"];
+
+/// The limit for a response through a master, whose host may have died since the login.
+pub const SHARED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The path of a socket has about 100 bytes, and `ssh` appends 17 while it creates one.
 const DIRECTORY_BYTES_MAX: usize = 68;
@@ -81,8 +88,21 @@ impl SshSettings {
         }
     }
 
+    /// Returns the options of an `ssh` that should find a master, and must not prompt if it finds none.
+    pub fn unattended_options(&self) -> &'static [&'static str] {
+        match self.check_unattended() {
+            Ok(()) => Prompts::Never.ssh_options(),
+            Err(_) => MASTER_ONLY,
+        }
+    }
+
+    /// Returns the control socket of the master, if one is running.
+    pub fn master(&self) -> Option<&Path> {
+        self.socket.as_deref().filter(|socket| socket.exists())
+    }
+
     pub(super) fn is_logged_in(&self) -> bool {
-        self.socket.as_deref().is_some_and(Path::exists)
+        self.master().is_some()
     }
 
     /// Returns the options that use the master, or start it.

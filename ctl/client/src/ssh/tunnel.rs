@@ -7,6 +7,7 @@ use std::io;
 use std::process::Stdio;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -17,15 +18,16 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::destination::split_host_port;
-use super::{Destination, Prompts, SCHEME, SshSettings, failure};
+use super::{Destination, PromptTurn, Prompts, SCHEME, SHARED_TIMEOUT, SshSettings, failure};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The limit for a login during which a person may have to type.
 const PROMPT_TIMEOUT: Duration = Duration::from_secs(120);
-/// The limit for a tunnel through an open login, whose host may have died since.
-const SHARED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `ssh` may take to exit after its stream has ended.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Receives the standard error of an `ssh` that has failed.
+type Diagnostics = watch::Receiver<Option<String>>;
 
 /// A manager behind an SSH server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,40 +59,62 @@ impl SshTunnel {
     where
         F: Future<Output = Result<T, DialError>>,
     {
+        // The turn comes first, because its previous holder may have logged in to the same host.
+        let _turn = PromptTurn::take(prompts).await;
         let settings = SshSettings::read(&self.destination).await;
-        let tunnel = |prompts, timeout, stderr: watch::Sender<_>| {
-            let (this, shared) = (self.clone(), settings.options());
-            Tunnel {
-                name: self.destination.url(),
-                timeout,
-                open: Arc::new(move || this.open(prompts, &shared, stderr.clone())),
-            }
-        };
         if settings.is_logged_in() {
-            match dial(tunnel(Prompts::Never, SHARED_TIMEOUT, watch::Sender::new(None))).await {
+            let (tunnel, diagnostics) = self.tunnel(&settings, None);
+            match dial(tunnel).await {
                 Ok(connected) => return Ok(connected),
                 Err(error @ DialError::Untrusted { .. }) => bail!("{error}"),
-                Err(_) => settings.log_out(&self.destination).await,
+                Err(_) => {}
             }
+            let stderr = read_diagnostics(diagnostics).await.unwrap_or_default();
+            // Only the manager is down. Another login would prompt in vain, and other managers may be behind this one.
+            if stderr.contains(failure::FORWARDING_REFUSED) {
+                return Err(self.explain(&stderr));
+            }
+            settings.log_out(&self.destination).await;
         }
-        let (stderr, mut exited) = watch::channel(None);
-        let limit = if prompts == Prompts::Allowed {
-            PROMPT_TIMEOUT
-        } else {
-            LOGIN_TIMEOUT
-        };
-        let tunnel = tunnel(prompts, limit, stderr);
+        let (tunnel, diagnostics) = self.tunnel(&settings, Some(prompts));
         let error = match dial(tunnel).await {
             Ok(connected) => return Ok(connected),
             Err(error @ DialError::Untrusted { .. }) => bail!("{error}"),
             Err(error) => error,
         };
-        timeout(EXIT_TIMEOUT, exited.changed()).await.ok();
-        let Some(stderr) = exited.borrow().clone() else {
+        let Some(stderr) = read_diagnostics(diagnostics).await else {
             bail!("{error}");
         };
+        // The server may forbid forwarding, and a fix of its configuration applies only to new logins.
+        if stderr.contains(failure::FORWARDING_REFUSED) {
+            settings.log_out(&self.destination).await;
+        }
+        Err(self.explain(&stderr))
+    }
+
+    /// Returns a tunnel that logs in, or without `login` uses the master. Only its first stream may prompt, because a
+    /// channel reconnects at any time, without a [`PromptTurn`].
+    fn tunnel(&self, settings: &SshSettings, login: Option<Prompts>) -> (Tunnel, Diagnostics) {
+        let (stderr, diagnostics) = watch::channel(None);
+        let (this, settings, is_first) = (self.clone(), settings.clone(), AtomicBool::new(true));
+        let tunnel = Tunnel {
+            name: self.destination.url(),
+            timeout: match login {
+                Some(Prompts::Allowed) => PROMPT_TIMEOUT,
+                Some(Prompts::Never) => LOGIN_TIMEOUT,
+                None => SHARED_TIMEOUT,
+            },
+            open: Arc::new(move || {
+                let login = login.filter(|_| is_first.swap(false, Ordering::Relaxed));
+                this.open(&settings, login, stderr.clone())
+            }),
+        };
+        (tunnel, diagnostics)
+    }
+
+    fn explain(&self, stderr: &str) -> anyhow::Error {
         let context = format!("cannot connect to {}", self.destination.url());
-        Err(failure::explain(&self.destination, &stderr).context(context))
+        failure::explain(&self.destination, stderr).context(context)
     }
 
     /// Fails if the SSH server forbids forwarding. No manager has to listen yet.
@@ -114,19 +138,19 @@ impl SshTunnel {
     /// Starts `ssh`, which exits when the returned stream is closed. Its diagnostics go to `stderr` if it fails.
     fn open(
         &self,
-        prompts: Prompts,
-        shared: &[String],
+        settings: &SshSettings,
+        login: Option<Prompts>,
         stderr: watch::Sender<Option<String>>,
     ) -> io::Result<tokio::net::UnixStream> {
-        let options = Vec::from_iter(
-            shared
-                .iter()
-                .map(String::as_str)
-                .chain(prompts.ssh_options().iter().copied()),
-        );
+        let shared = settings.options();
+        let mut options = Vec::from_iter(shared.iter().map(String::as_str));
+        options.extend_from_slice(match login {
+            Some(prompts) => prompts.ssh_options(),
+            None => settings.unattended_options(),
+        });
         let mut command = self.command(&options);
         let stream = super::attach_stream(command.stderr(Stdio::piped()))?;
-        if prompts == Prompts::Never {
+        if login != Some(Prompts::Allowed) {
             // Ctrl-C must not cut the connection of a command that cleans up afterwards.
             command.process_group(0);
         }
@@ -142,6 +166,11 @@ impl SshTunnel {
         });
         Ok(stream)
     }
+}
+
+async fn read_diagnostics(mut diagnostics: Diagnostics) -> Option<String> {
+    timeout(EXIT_TIMEOUT, diagnostics.changed()).await.ok();
+    diagnostics.borrow().clone()
 }
 
 impl FromStr for SshTunnel {

@@ -245,11 +245,19 @@ impl<'p> Host<'p> {
             .await
     }
 
+    pub fn is_connected(&self) -> bool {
+        self.shell.is_connected()
+    }
+
+    /// Returns whether [`Self::reconnect`] could prompt even while the host is down.
+    pub fn may_prompt_for_jump_host(&self) -> bool {
+        self.shell.may_prompt_for_jump_host()
+    }
+
     /// Logs in again, and reads the facts anew.
     pub async fn reconnect(&self) -> anyhow::Result<Self> {
         match Self::open(&self.argument, Prompts::Never, self.progress).await {
             Err(error) if error.is::<PromptNeeded>() && Prompts::detect() == Prompts::Allowed => {
-                self.progress.clear();
                 Self::open(&self.argument, Prompts::Allowed, self.progress).await
             }
             result => result,

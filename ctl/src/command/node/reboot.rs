@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use shoal_client::api::{ClusterClient, ManagerRow, NodeRow};
+use shoal_client::api::{ClusterClient, Freshness, ManagerRow, NodeRow};
 use shoal_client::clock;
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
@@ -94,7 +94,16 @@ pub(super) async fn run(session: &Session, args: NodeRebootArgs) -> anyhow::Resu
 
 /// Describes each node that a run has left before the end of its reboot, with the command that gives the reboot up.
 async fn unfinished_reboots(session: &Session) -> anyhow::Result<Vec<String>> {
-    let nodes = session.cluster().await?.nodes(Vec::new()).await?;
+    // This connection never prompts. The timeout would leave the terminal in the middle of a prompt, without its echo.
+    let unattended = Session {
+        freshness: Freshness::BestEffort,
+        ..session.clone()
+    };
+    let mut cluster = unattended
+        .cluster()
+        .await?
+        .single_attempt(Freshness::Linearizable);
+    let nodes = cluster.nodes(Vec::new()).await?;
     let notes = nodes.iter().filter_map(|row| {
         let Mark::Drained { availability, .. } = Mark::of(&row.node, clock::now())? else {
             return None;
@@ -153,15 +162,8 @@ async fn reboot(session: &Session, args: NodeRebootArgs) -> anyhow::Result<Exit>
         accepted: (!args.confirm.force).then_some(interrupted),
         timeout: Duration::from_millis(args.timeout),
     };
-    for visit in &visits {
-        let result = visit.run(&mut cluster, &terms).await;
-        result
-            .inspect_err(|_| visit.host.finish("failed"))
-            .with_context(|| {
-                let name = visit.row.node.name();
-                format!("the reboots stopped at {name}; after a fix, the same command continues them")
-            })?;
-    }
+    // The tunnels to the managers use these logins until the command ends.
+    let _logins = run_visits(&mut cluster, &visits, &terms).await?;
     progress.clear();
     if visits.is_empty() && done.is_empty() {
         print_line("nothing to do: no host asks for a reboot");
@@ -181,6 +183,26 @@ async fn reboot(session: &Session, args: NodeRebootArgs) -> anyhow::Result<Exit>
         hosts::elapsed(start),
     ));
     Ok(Exit::Success)
+}
+
+/// Reboots the hosts in turn. Returns the logins from after their reboots.
+async fn run_visits<'v>(
+    cluster: &mut ClusterClient,
+    visits: &'v [Visit<'_>],
+    terms: &Terms<'_>,
+) -> anyhow::Result<Vec<Host<'v>>> {
+    let mut logins = Vec::new();
+    for visit in visits {
+        let result = visit.run(cluster, terms).await;
+        let login = result
+            .inspect_err(|_| visit.host.finish("failed"))
+            .with_context(|| {
+                let name = visit.row.node.name();
+                format!("the reboots stopped at {name}; after a fix, the same command continues them")
+            })?;
+        logins.extend(login);
+    }
+    Ok(logins)
 }
 
 /// Returns the nodes to reboot with their logins, and adds the given logins to `logins`.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
+use shoal_client::ssh::{PromptListener, PromptPhase};
 use shoal_client::{clock, inspect};
 use shoal_text::time::local_time;
 use tokio::time::{Instant, timeout};
@@ -59,6 +60,7 @@ pub struct ProgressDisplay {
     printed: BTreeMap<String, PrintedLines>,
     last_line_at: Instant,
     remind_after: Duration,
+    _prompts: Option<PromptListener>,
 }
 
 /// The lines printed for a service since its slot count last changed. Used to suppress repeats, such as
@@ -97,6 +99,20 @@ fn without_counters(mut summary: String) -> String {
     summary
 }
 
+/// Takes the frame off the screen while a login to another manager may prompt.
+fn hide_during_prompts(bar: ProgressBar) -> PromptListener {
+    PromptListener::new(move |phase| match phase {
+        PromptPhase::Start => {
+            let frame = bar.message();
+            bar.set_message("");
+            bar.force_draw();
+            bar.set_draw_target(ProgressDrawTarget::hidden());
+            bar.set_message(frame);
+        }
+        PromptPhase::End => bar.set_draw_target(ProgressDrawTarget::stderr()),
+    })
+}
+
 impl ProgressDisplay {
     /// Creates an empty display.
     pub fn new(mode: ProgressMode) -> Self {
@@ -111,12 +127,14 @@ impl ProgressDisplay {
         };
         let bar = ProgressBar::with_draw_target(None, target);
         bar.set_style(ProgressStyle::with_template("{msg}").expect("the template is constant"));
+        let prompts = (mode == ProgressMode::Live).then(|| hide_during_prompts(bar.clone()));
         Self {
             mode,
             bar,
             printed: BTreeMap::new(),
             last_line_at: Instant::now(),
             remind_after: FIRST_REMINDER,
+            _prompts: prompts,
         }
     }
 

@@ -15,8 +15,12 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::{Task, TaskState};
 
 use super::mark::{LABEL, Mark};
-use crate::command::hosts::health::{check_managers, check_no_new_problem, check_returned, unlock_key};
+use crate::command::hosts::health::{
+    check_managers, check_no_new_problem, check_returned, has_agent, unlock_key,
+};
 use crate::command::node::DRAIN;
+
+const NOT_REBOOTED: &str = "it has not rebooted: see `systemctl list-jobs` there";
 
 pub(super) struct Visit<'a> {
     pub(super) host: Host<'a>,
@@ -59,7 +63,12 @@ impl Visit<'_> {
         Ok((staying, interruptions))
     }
 
-    pub(super) async fn run(&self, cluster: &mut ClusterClient, terms: &Terms<'_>) -> anyhow::Result<()> {
+    /// Returns the login from after the reboot, unless an earlier run has rebooted the host.
+    pub(super) async fn run(
+        &self,
+        cluster: &mut ClusterClient,
+        terms: &Terms<'_>,
+    ) -> anyhow::Result<Option<Host<'_>>> {
         let id = self.id();
         let staying = match self.has_rebooted() {
             true => Vec::new(),
@@ -71,22 +80,27 @@ impl Visit<'_> {
             _ => cluster.node(&id).await?.plan.availability.to_string(),
         };
         let key = unlock_key(cluster, terms.before, self.row).await?;
-        let mut epoch = 0;
+        let (mut epoch, mut new_login) = (0, None);
         if !self.has_rebooted() {
             self.drain(cluster, &availability, &staying, terms).await?;
             check_managers(&cluster.status_without_spare().await?.managers)?;
             epoch = cluster.node(&id).await?.status.epoch;
             self.host.step("rebooting");
             self.host.reboot().await?;
+            // A locked manager may be the only way to the cluster, and needs the login first.
+            if self.host.may_prompt_for_jump_host() && key.is_none() {
+                self.wait_for_agent(cluster, epoch, terms).await?;
+            }
+            new_login = Some(terms.wait(async || self.reconnect().await).await?);
         }
-        let host = terms.wait(async || self.reconnect().await).await?;
+        let host = new_login.as_ref().unwrap_or(&self.host);
         if let Some(key) = key {
             host.step("unlocking the manager");
-            terms.wait(async || unlock(&host, &key).await).await?;
+            terms.wait(async || unlock(host, &key).await).await?;
         }
         host.step("waiting for its daemons");
         terms
-            .wait(async || check_returned(cluster, &host, self.row, epoch).await)
+            .wait(async || check_returned(cluster, host, self.row, epoch).await)
             .await?;
         // The mark stays until the cluster is healthy, so that a second run waits for that too.
         let returned = terms.mark(&availability, "");
@@ -103,7 +117,7 @@ impl Visit<'_> {
             .update_node(&id, Mark::Done(clock::now()).store(""))
             .await?;
         host.finish("rebooted");
-        Ok(())
+        Ok(new_login)
     }
 
     /// Waits until the node can be drained. Returns the tasks that cannot leave it.
@@ -230,12 +244,37 @@ impl Visit<'_> {
         )
     }
 
+    /// Waits until the node's agent has reconnected, if the cluster can report that without this host. Each earlier
+    /// attempt to log in would fail only after the jump host's prompt.
+    async fn wait_for_agent(
+        &self,
+        cluster: &mut ClusterClient,
+        epoch: u64,
+        terms: &Terms<'_>,
+    ) -> anyhow::Result<()> {
+        if !has_agent(self.row) || (self.row.manager.is_some() && terms.before.managers.len() < 3) {
+            return Ok(());
+        }
+        terms
+            .wait(async || {
+                ensure!(!self.host.is_connected(), "{NOT_REBOOTED}");
+                ensure!(
+                    cluster.node(&self.id()).await?.status.epoch > epoch,
+                    "it has not come back, or its agent has not reconnected: see `journalctl -u shoal-agent` there"
+                );
+                Ok(())
+            })
+            .await
+    }
+
     async fn reconnect(&self) -> anyhow::Result<Host<'_>> {
-        let host = self.host.reconnect().await.context("it has not come back")?;
+        // A login before the shutdown would cost a prompt, and end at once.
         ensure!(
-            self.has_rebooted() || host.facts.boot_id != self.host.facts.boot_id,
-            "it has not rebooted: see `systemctl list-jobs` there"
+            !self.host.is_attended || !self.host.is_connected(),
+            "{NOT_REBOOTED}"
         );
+        let host = self.host.reconnect().await.context("it has not come back")?;
+        ensure!(host.facts.boot_id != self.host.facts.boot_id, "{NOT_REBOOTED}");
         Ok(host)
     }
 }
