@@ -100,7 +100,8 @@ check_kernel() {
       fi
     done
     check_wireguard
-    if ip rule add pref 17999 nop protocol 171 2>/dev/null; then
+    # A running agent would delete a rule with its own protocol number.
+    if ip rule add pref 17999 nop protocol 172 2>/dev/null; then
       ip rule del pref 17999
     else
       error "this kernel has no policy routing, which published ports need; install a kernel with CONFIG_IP_MULTIPLE_TABLES"

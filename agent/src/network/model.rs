@@ -86,7 +86,7 @@ pub struct NetworkState<Host, Device, Table> {
     pub encrypted: TunnelState<Device>,
     /// Routes with Shoal's protocol number.
     pub routes: BTreeSet<TunnelRoute>,
-    /// Policy routing rules with Shoal's protocol number and a priority in its range.
+    /// Policy routing rules with Shoal's protocol number, at any priority.
     pub rules: BTreeSet<RoutingRule>,
     /// Values of the relevant sysctls, by path below `/proc/sys`.
     pub sysctls: BTreeMap<String, String>,

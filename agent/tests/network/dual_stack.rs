@@ -327,14 +327,14 @@ fn repairs_ipv6_drift_in_one_pass() {
         let service_view = with_ipv6(service_view);
         assert!(!reconcile(&kernel, &service_view).await.is_empty());
         // `shlvx` is the tunnel device. Shoal's routes have protocol 171, and its rules have priorities from
-        // 17900.
+        // 5171.
         for fault in [
             "ip -6 route flush proto 171".to_owned(),
             format!(
                 "ip -6 route del local {} table local",
                 to_ipv6([10, 128, 0, 1].into())
             ),
-            "ip -6 rule del pref 17904".to_owned(),
+            "ip -6 rule del pref 5175".to_owned(),
             format!("ip neigh del {} dev shlvx", to_ipv6([10, 255, 0, 2].into())),
             format!("ip addr del {}/112 dev shlvx", to_ipv6([10, 255, 0, 1].into())),
             "ip addr add fd12:3456:789a::bad/128 dev shlvx".to_owned(),

@@ -59,13 +59,15 @@ fn node_behind_one_to_one_nat_joins_the_overlay() {
     assert!(tunnel.contains("mtu 1410"), "{tunnel}");
 }
 
-/// Release 0.1.0 marked the replies to node number 8 with 0x80000, which is also Tailscale's firewall mark.
+/// Tailscale's mark is 0x80000, and its last rule looks up every packet in table 52, which has a route to each of the
+/// tailnet's clients.
 #[test]
 fn replies_to_node_8_bypass_the_routing_rules_of_tailscale() {
     let bed = Bed::new("tailscale", Bridging::Plain);
     bed.nodes[1].run(
         "ip rule add pref 5210 fwmark 0x80000/0xff0000 lookup main
-         ip rule add pref 5250 fwmark 0x80000/0xff0000 unreachable",
+         ip rule add pref 5250 fwmark 0x80000/0xff0000 unreachable
+         ip rule add pref 5270 lookup 52 && ip route add 10.99.0.99 dev eth0 table 52",
     );
     bed.settle_as(&READY, |index, ready| -> View {
         let mut view = cluster(index, ready);

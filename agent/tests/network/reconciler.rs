@@ -82,10 +82,10 @@ fn repairs_drift_automatically() {
         let mut service_view = view();
         add_service(&mut service_view, 1, 6);
         let _reconciler = start_reconciler(&kernel, &service_view).await;
-        // `shlvx` is the tunnel device, and Shoal's routing rules have priorities from 17900.
+        // `shlvx` is the tunnel device, and Shoal's routing rules have priorities from 5171.
         for fault in [
             "ip route del 10.128.8.17",
-            "ip rule del pref 17905",
+            "ip rule del pref 5176",
             "ip neigh del 10.255.0.2 dev shlvx",
             "bridge fdb del 02:5e:00:00:00:03 dev shlvx",
             "ip addr del 10.255.0.1/16 dev shlvx",

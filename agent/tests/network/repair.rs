@@ -25,14 +25,15 @@ fn repairs_drift_in_one_pass() {
         assert!(!reconcile(&kernel, &service_view).await.is_empty());
         // 10.128.0.1 is the virtual IP of service 1, and 10.128.8.17 is its task on node 2. Node N has the
         // tunnel address 10.255.0.N and the MAC address 02:5e:00:00:00:0N.
-        // `shlvx` is the tunnel device, Shoal's routing rules have priorities from 17900, and table
+        // `shlvx` is the tunnel device, Shoal's routing rules have priorities from 5171, and table
         // 1397227522 routes replies to node 2.
         for fault in [
             "ip route del 10.128.8.17",
             "ip route del local 10.128.0.1 table local",
             "ip route flush table 1397227522",
-            "ip rule del pref 17905",
-            "ip rule del pref 17904",
+            "ip rule del pref 5176",
+            "ip rule del pref 5175",
+            "ip rule add pref 17908 nop protocol 171",
             "ip neigh del 10.255.0.2 dev shlvx",
             "bridge fdb del 02:5e:00:00:00:03 dev shlvx",
             "bridge fdb append 02:5e:00:00:00:09 dev shlvx dst 10.99.0.66",

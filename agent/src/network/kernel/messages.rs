@@ -328,7 +328,7 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
             _ => {}
         }
     }
-    if protocol != ROUTE_PROTOCOL || !naming::RULES.contains(&preference) {
+    if protocol != ROUTE_PROTOCOL {
         return None;
     }
     let action = match message.header.action {

@@ -31,27 +31,28 @@ pub const ROUTE_PROTOCOL: u8 = 171;
 pub const ROUTING_TABLES: u32 = 0x5348_0000;
 /// Base id of the per-peer routing tables for the encrypted tunnel.
 const ENCRYPTED_ROUTING_TABLES: u32 = 0x5348_8000;
-/// Priorities of the policy routing rules, which send replies back through the node where their connection
-/// entered. They come after the priorities that VPNs use and before the main table.
-pub const RULES: std::ops::RangeInclusive<u32> = RULE_UNMARKED..=RULE_END;
-/// Unmarked packets, which are nearly all of a host's traffic, jump to `RULE_END`.
-pub const RULE_UNMARKED: u32 = 17_900;
+/// Priority of the first policy routing rule. Unmarked packets, which are nearly all of a host's traffic, jump from
+/// it to `RULE_END`.
+///
+/// The rules precede those of Tailscale, 5210 to 5270, which would send a reply straight to a client in the tailnet.
+/// The jumps skip any foreign rule within the range, so it contains no round number.
+pub const RULE_UNMARKED: u32 = 5_171;
 /// Packets from a managed bridge jump to `RULE_PLAIN`, or to `RULE_ENCRYPTED` if the network is encrypted.
-pub const RULE_ENTER: u32 = 17_901;
+pub const RULE_ENTER: u32 = 5_172;
 /// All other packets jump to `RULE_END`.
-pub const RULE_LEAVE: u32 = 17_902;
+pub const RULE_LEAVE: u32 = 5_173;
 /// Start of the rules for unencrypted networks.
-pub const RULE_PLAIN: u32 = 17_903;
+pub const RULE_PLAIN: u32 = 5_174;
 /// One rule per peer, which selects the peer's routing table by its mark.
-pub const RULE_PLAIN_NODE: u32 = 17_904;
+pub const RULE_PLAIN_NODE: u32 = 5_175;
 /// End of the rules for unencrypted networks. Jumps to `RULE_END`.
-pub const RULE_PLAIN_LEAVE: u32 = 17_905;
+pub const RULE_PLAIN_LEAVE: u32 = 5_176;
 /// Start of the rules for encrypted networks.
-pub const RULE_ENCRYPTED: u32 = 17_906;
+pub const RULE_ENCRYPTED: u32 = 5_177;
 /// Like `RULE_PLAIN_NODE`, for the encrypted tunnel.
-pub const RULE_ENCRYPTED_NODE: u32 = 17_907;
+pub const RULE_ENCRYPTED_NODE: u32 = 5_178;
 /// Jump target after all managed rules.
-pub const RULE_END: u32 = 17_908;
+pub const RULE_END: u32 = 5_179;
 /// Link-local address from which the node sends neighbour solicitations on its bridges. An address generated
 /// by the kernel would be unusable for a second or two, during duplicate address detection.
 pub const BRIDGE_LINK_LOCAL: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x5348);

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::sysctls::{IPV4_FORWARDING, IPV6_FORWARDING};
 use crate::network::model::{
-    DesiredNetworkState, NetworkOp, ObservedDevice, ObservedNetworkState, RoutingRule, TunnelKind,
-    TunnelState, VxlanDevice,
+    DesiredNetworkState, NetworkOp, ObservedDevice, ObservedNetworkState, RoutingAction, RoutingRule,
+    TunnelKind, TunnelState, VxlanDevice,
 };
 use crate::network::nftables::diff;
 
@@ -148,20 +148,27 @@ fn update_routing(
             .collect::<BTreeSet<_>>()
     });
     let mut rule_removals = Vec::new();
-    for rule in observed.rules.difference(&desired.rules) {
+    let obsolete = in_dependency_order(observed.rules.difference(&desired.rules));
+    for rule in obsolete.into_iter().rev() {
         let replaced = selectors.contains(&rule.selector());
         let list = if replaced { &mut *ops } else { &mut rule_removals };
         list.push(NetworkOp::RemoveRule(rule.clone()));
     }
-    // Add the rules in reverse order, so that the target of each `goto` already exists.
-    let wanted: Vec<_> = desired.rules.difference(&observed.rules).collect();
-    ops.extend(
-        wanted
-            .into_iter()
-            .rev()
-            .map(|rule| NetworkOp::AddRule(rule.clone())),
-    );
+    let wanted = in_dependency_order(desired.rules.difference(&observed.rules));
+    ops.extend(wanted.into_iter().cloned().map(NetworkOp::AddRule));
     (route_removals, rule_removals)
+}
+
+/// Sorts rules into jump targets, jumps and table lookups. A lookup without the jumps before it would also match the
+/// replies of the other tunnel's networks.
+fn in_dependency_order<'a>(rules: impl Iterator<Item = &'a RoutingRule>) -> Vec<&'a RoutingRule> {
+    let mut rules: Vec<_> = rules.collect();
+    rules.sort_by_key(|rule| match rule.action {
+        RoutingAction::Nop => 0,
+        RoutingAction::Goto(_) => 1,
+        RoutingAction::Table(_) => 2,
+    });
+    rules
 }
 
 /// Sets the sysctls and bridge port modes that differ, and adds missing link-local addresses and NDP proxies.

@@ -95,12 +95,12 @@ fn ignores_foreign_rules_and_routes() {
         None,
         "a rule without Shoal's protocol number is ignored"
     );
-    let mut foreign = sample.clone();
-    foreign.preference = 5_210;
+    let mut moved = sample.clone();
+    moved.preference = 17_904;
     assert_eq!(
-        parse_rule(&rule(&foreign)),
-        None,
-        "a rule with another preference is ignored"
+        parse_rule(&rule(&moved)),
+        Some(moved),
+        "a rule with Shoal's protocol number is managed at any priority"
     );
     let sample = TunnelRoute {
         tunnel_kind: TunnelKind::Encrypted,

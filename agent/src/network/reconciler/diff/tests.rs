@@ -16,7 +16,8 @@ use crate::network::kernel::{Kernel as _, apply_all};
 use crate::network::model::naming;
 use crate::network::model::view::{EndpointState, View};
 use crate::network::model::{
-    Bridging, DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, PortMode, TunnelKind,
+    Bridging, DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, PortMode, RoutingAction,
+    RoutingRule, TunnelKind,
 };
 use crate::network::reconciler::desired::desired;
 use crate::network::testing::{PREFIX, enable_ipv6, local, network, node, put_task, view, views, virtual_ip};
@@ -214,6 +215,33 @@ fn recreates_a_misconfigured_device_with_its_routes() {
     assert!(
         ops.iter().any(|op| matches!(op, NetworkOp::AddRoute(_))),
         "{ops:?}"
+    );
+}
+
+#[test]
+fn rules_at_other_priorities_stay_until_their_replacements_are_complete() {
+    let (kernel, wanted) = converged(&view(3, 2));
+    let moved = wanted.rules.iter().map(|rule| RoutingRule {
+        preference: rule.preference + 1_000,
+        ..rule.clone()
+    });
+    kernel.state().rules = moved.collect();
+    let kind = |rule: &RoutingRule| match rule.action {
+        RoutingAction::Nop => "targets",
+        RoutingAction::Goto(_) => "jumps",
+        RoutingAction::Table(_) => "lookups",
+    };
+    let ops = reconcile(&kernel, &wanted);
+    let steps = ops.iter().map(|op| match op {
+        NetworkOp::AddRule(rule) => format!("+{}", kind(rule)),
+        NetworkOp::RemoveRule(rule) => format!("-{}", kind(rule)),
+        other => format!("{other:?}"),
+    });
+    let mut steps: Vec<String> = steps.collect();
+    steps.dedup();
+    assert_eq!(
+        steps.join(" "),
+        "+targets +jumps +lookups -lookups -jumps -targets"
     );
 }
 
