@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::statfs;
+use rustix::fs::{XattrFlags, setxattr, statfs};
 use rustix::mount::{MountFlags, mount};
 use shoal_proto::id::TaskId;
 use shoal_proto::spec::container::FileTarget;
@@ -23,6 +23,11 @@ pub const SECRETS_DIR: &str = "/run/shoal/secrets";
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 /// The `statfs` file system type of ramfs.
 const RAMFS_MAGIC: u64 = 0x8584_58f6;
+/// A file that exists while SELinux is enabled, whether or not it is enforcing.
+const SELINUX_STATUS: &str = "/sys/fs/selinux/enforce";
+const SELINUX_ATTRIBUTE: &str = "security.selinux";
+/// The SELinux label of a file that any container may read. Docker's mount option `z` sets the same.
+const CONTAINER_LABEL: &[u8] = b"system_u:object_r:container_file_t:s0";
 
 /// A failure to create or remove secret and config files.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +80,7 @@ pub struct NewFile<'a> {
 pub struct SecretFiles {
     secrets: PathBuf,
     configs: PathBuf,
+    has_selinux: bool,
 }
 
 impl SecretFiles {
@@ -83,6 +89,7 @@ impl SecretFiles {
         Self {
             secrets: secrets.into(),
             configs: configs.into(),
+            has_selinux: Path::new(SELINUX_STATUS).exists(),
         }
     }
 
@@ -132,6 +139,9 @@ impl SecretFiles {
             make_dir(&dir)?;
             let path = dir.join(number.to_string());
             write_file(&path, file).map_err(io_error(&path))?;
+            if self.has_selinux {
+                label_for_containers(&path);
+            }
             paths.push(path);
         }
         Ok(paths)
@@ -203,6 +213,18 @@ fn write_file(path: &Path, file: &NewFile<'_>) -> io::Result<()> {
     out.set_permissions(fs::Permissions::from_mode(file.target.mode & 0o7777))
 }
 
+/// Sets the SELinux label that lets a container read the file. As in Swarm, a failure is only logged, because a
+/// policy without that label does not confine containers.
+fn label_for_containers(path: &Path) {
+    if let Err(error) = setxattr(path, SELINUX_ATTRIBUTE, CONTAINER_LABEL, XattrFlags::empty()) {
+        tracing::warn!(
+            path = %path.display(),
+            %error,
+            "cannot set the file's SELinux label; if the task cannot read it, install container-selinux"
+        );
+    }
+}
+
 fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
     let to_error = io_error(root);
     let entries = match fs::read_dir(root) {
@@ -238,9 +260,10 @@ mod tests {
     use std::collections::BTreeSet;
     use std::os::unix::fs::MetadataExt as _;
 
+    use rustix::fs::{XattrFlags, getxattr, setxattr};
     use shoal_proto::spec::container::FileTarget;
 
-    use super::{FileKind, NewFile, SecretFiles, lookup_id};
+    use super::{CONTAINER_LABEL, FileKind, NewFile, SELINUX_ATTRIBUTE, SecretFiles, lookup_id};
     use crate::testing::task_id;
 
     #[test]
@@ -276,6 +299,42 @@ mod tests {
             BTreeSet::from([task_id(1)])
         );
         assert!(!paths[0].exists() && !paths[1].exists());
+    }
+
+    #[test]
+    fn labels_secrets_and_configs_for_selinux() {
+        let dir = tempfile::tempdir().unwrap();
+        // Without SELinux, only root may set the attribute.
+        if setxattr(
+            dir.path(),
+            SELINUX_ATTRIBUTE,
+            CONTAINER_LABEL,
+            XattrFlags::empty(),
+        )
+        .is_err()
+        {
+            return;
+        }
+        let files = SecretFiles {
+            has_selinux: true,
+            ..SecretFiles::new(dir.path().join("secrets"), dir.path().join("configs"))
+        };
+        let target = FileTarget {
+            path: "x".into(),
+            uid: rustix::process::getuid().as_raw().to_string(),
+            gid: rustix::process::getgid().as_raw().to_string(),
+            mode: 0o444,
+        };
+        let both = [FileKind::Secret, FileKind::Config].map(|kind| NewFile {
+            kind,
+            target: &target,
+            bytes: b"text",
+        });
+        for path in files.write(task_id(1), &both).unwrap() {
+            let mut label = [0_u8; 64];
+            getxattr(&path, SELINUX_ATTRIBUTE, &mut label[..]).unwrap();
+            assert!(label.starts_with(CONTAINER_LABEL), "{path:?}");
+        }
     }
 
     #[test]
