@@ -6,6 +6,7 @@ mod channel;
 pub mod clock;
 pub mod daemon;
 pub mod docker_socket;
+mod dockerd;
 pub mod engine;
 #[cfg(feature = "fake")]
 pub mod fake_host;

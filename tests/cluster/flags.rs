@@ -662,6 +662,9 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
             );
         }
     }
+    // Without a ulimit, the agent sets its default.
+    let default = Engine("{{range .HostConfig.Ulimits}}{{.Name}}{{end}}", "nofile");
+    assert_flag_effects(cluster, "base", &[("ulimit", "", default)])?;
     cluster.ok("service rm plain")?;
     Ok(())
 }

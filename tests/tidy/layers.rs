@@ -211,7 +211,7 @@ const LAYERINGS: &[Layering] = &[
         directory: "agent/src",
         module: "crate",
         layers: &[
-            &["atomic_file", "channel", "clock", "inherited_fds"],
+            &["atomic_file", "channel", "clock", "dockerd", "inherited_fds"],
             &["network"],
             &["engine"],
             &["ingress", "secrets", "volumes"],

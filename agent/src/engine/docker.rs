@@ -24,6 +24,7 @@ mod interfaces;
 mod logs;
 mod mark;
 mod network;
+mod open_files;
 mod options;
 mod pull_ledger;
 mod read_ahead;
@@ -78,6 +79,7 @@ pub struct DockerEngine {
     /// The Engine's default log driver. Cleared with each event subscription, which follows every Engine
     /// restart.
     log_driver: Mutex<Option<String>>,
+    open_files: open_files::OpenFilesDefault,
     /// Held from the lookup of a network until its creation, because the Engine accepts duplicate network
     /// names.
     network_creation_lock: tokio::sync::Mutex<()>,

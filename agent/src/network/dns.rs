@@ -40,6 +40,5 @@ mod testing;
 pub use fd_store::has_inherited_sockets;
 pub use handler::CustomResolvers;
 pub use names::{Answer, ClusterNames, QueryType, Question};
-pub(crate) use resolvers::ENGINE_PID;
 pub use resolvers::{RESOLV_CONF, all_resolvers, container_resolvers, engine_resolver, reachable_resolvers};
 pub use server::{DnsServer, DnsServerConfig, ListenerErrors};

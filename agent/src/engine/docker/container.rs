@@ -35,7 +35,8 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
     let plan = interfaces::with_names(plan, engine.api().await?);
     let plan = plan.as_ref();
     let log = log_driver(engine, plan).await?;
-    let body = create::body(plan, &log, engine.api().await?)?;
+    let mut body = create::body(plan, &log, engine.api().await?)?;
+    engine.open_files.apply(&mut body).await;
     create_bind_sources(plan).await?;
     let id = match create_from_any_copy(engine, plan, body).await {
         Ok(created) => {

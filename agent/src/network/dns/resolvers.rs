@@ -1,8 +1,7 @@
 //! Finds the host's resolvers and builds the resolver lists for containers.
 //!
 //! As with `docker run`, the Engine's `dns` setting takes precedence over `/etc/resolv.conf`, and the servers of
-//! systemd-resolved stand in for its stub. The Engine's API does not report that setting, so it is read from the
-//! command line and the configuration file of `dockerd`.
+//! systemd-resolved stand in for its stub.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,6 +15,7 @@ use resolv_conf::{Config, ScopedIp};
 use serde_json::Value;
 use shoal_daemon::routes;
 
+use crate::dockerd::DockerdSettings;
 use crate::network::util::lock;
 
 /// Maximum number of resolvers used, the same as in resolv.conf(5).
@@ -28,10 +28,6 @@ const CACHE_TTL_MS: u64 = 1_000;
 const FILE_MAX: u64 = 64 * 1_024;
 /// File in which systemd-resolved lists the servers behind its stub resolver, which containers cannot reach.
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
-/// The Engine's default configuration file.
-const ENGINE_CONFIG: &str = "/etc/docker/daemon.json";
-/// File that holds the Engine's process id.
-pub(crate) const ENGINE_PID: &str = "/run/docker.pid";
 /// The Engine's default resolver, used if the host has no usable one.
 const ENGINE_DEFAULT: Ipv4Addr = Ipv4Addr::new(8, 8, 8, 8);
 /// Path of the host's resolver configuration.
@@ -168,20 +164,12 @@ fn reachable(address: IpAddr) -> Option<Ipv4Addr> {
 
 /// Returns the Engine's resolvers: its `--dns` flags, or the key `dns` in its configuration file.
 fn engine_setting(resolv_conf: &Path) -> Vec<IpAddr> {
-    let read = |path: &str| read_file(&host_file(resolv_conf, path)).unwrap_or_default();
-    let pid = read(ENGINE_PID).trim().parse::<u32>();
-    let command_line = pid
-        .map(|pid| read(&format!("/proc/{pid}/cmdline")))
-        .unwrap_or_default();
-    let words: Vec<&str> = command_line.split(['\0', '=']).collect();
-    let values = |flag: &str| -> Vec<&str> {
-        let pairs = words.windows(2).filter(|pair| pair[0] == flag);
-        pairs.map(|pair| pair[1]).collect()
-    };
-    let config = read(values("--config-file").last().copied().unwrap_or(ENGINE_CONFIG));
-    let config: Value = serde_json::from_str(&config).unwrap_or_default();
-    let configured = config["dns"].as_array().into_iter().flatten();
-    let flags = values("--dns").into_iter().flat_map(|list| list.split(','));
+    let settings = DockerdSettings::read(|path| read_file(&host_file(resolv_conf, path)).unwrap_or_default());
+    let configured = settings.config["dns"].as_array().into_iter().flatten();
+    let flags = settings
+        .flag("--dns")
+        .into_iter()
+        .flat_map(|list| list.split(','));
     let all = flags.chain(configured.filter_map(Value::as_str));
     all.filter_map(|text| text.parse().ok()).collect()
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::channel::send_if_changed;
-use crate::network::dns::ENGINE_PID;
+use crate::dockerd::ENGINE_PID;
 use crate::network::firewall::{AllowRules, FirewallStatus, InputPolicies};
 use crate::network::kernel::Kernel;
 use crate::network::model::view::View;
