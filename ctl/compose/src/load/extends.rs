@@ -125,8 +125,7 @@ impl ExtendsResolver<'_, '_> {
         if let Some(extends) = extends.filter(|extends| !extends.value.is_null()) {
             let base = self.base(&id, &extends, chain);
             if let Some(base) = base {
-                let path = KeyPath::Root.key("services");
-                body = merge::merge_service(base, body, path.key(&id.name), self.state.findings);
+                body = merge::merge_definition(base, body, "services", &id.name, self.state.findings);
             }
             if !self.state.count(&body) {
                 return None;

@@ -1,7 +1,8 @@
 //! Expands `include:`. Each item is loaded as a separate project with its own directory and variables, and
 //! its services and other objects are copied into the including file.
 //!
-//! Definitions are not merged. A name that both files define differently is an error.
+//! A definition in the including file is merged over the included one of that name, as a later file is over an earlier
+//! one. A name that two included projects define differently is an error.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -9,15 +10,14 @@ use std::rc::Rc;
 
 use shoal_proto::value::InvalidValue;
 
-use super::ComposeInput;
 use super::project::{self, Project};
 use super::relocate::{get, mapping_values, relocate};
 use super::state::{ExternalIncludes, LoadState, Variables};
+use super::{ComposeInput, merge};
 use crate::check;
-use crate::finding::Finding;
-use crate::source::SourceSpan;
+use crate::finding::{Finding, Findings};
 use crate::yaml::key_path::KeyPath;
-use crate::yaml::tree::{Map, Node, Value};
+use crate::yaml::tree::{Entry, Map, Node, Value};
 
 /// Maximum nesting depth of included files.
 pub const MAX_DEPTH: usize = 16;
@@ -45,15 +45,20 @@ pub(super) fn expand(state: &mut LoadState<'_>, project: &Project, tree: &mut No
     };
     check::check_subtree_keys(&include.value, pattern, path, state.findings);
     let single = std::slice::from_ref(&include.value);
+    let mut imported = Map::default();
     for (index, node) in include.value.as_list().unwrap_or(single).iter().enumerate() {
         let path = path.item(index);
         match parse_item(node).and_then(|item| load_item(state, project, &item)) {
-            Ok(Some(included)) => import(state, map, included, node),
+            Ok(Some(included)) => import(state.findings, &mut imported, included, node),
             // The errors in the included file have already been reported.
             Ok(None) => {}
             Err(message) => state.findings.error(node.span, path, message),
         }
     }
+    add_definitions(map, imported, |section, own, included| {
+        let over = std::mem::replace(&mut own.value, Node::null_at(own.span));
+        own.value = merge::merge_definition(included.value, over, section, &own.key, state.findings);
+    });
 }
 
 /// Parses an item of `include:`, which is a path or a mapping with `path:`.
@@ -212,23 +217,38 @@ pub(super) fn require_local(path: &str) -> Result<(), InvalidValue> {
     Ok(())
 }
 
-/// Copies the included definitions into `map`, and reports conflicts. `item` is the item of `include:`.
-fn import(state: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
-    let Value::Map(included) = included.value else {
+/// Adds the definitions of one `item` of `include:` to those of the earlier items, and reports conflicts.
+fn import(findings: &mut Findings, imported: &mut Map, included: Node, item: &Node) {
+    let Value::Map(mut included) = included.value else {
         return;
     };
-    for section in included.entries {
-        if section.key == "x-shoal" && !section.value.is_null() {
-            let message = "is ignored in an included file; set it in the including file";
-            let finding = Finding::warning(section.key.as_str(), message).at(section.span);
-            state
-                .findings
-                .push(finding.with_related(item.span, "included here"));
-        }
-        // `name`, `version` and extension keys apply only to the file that contains them.
-        if matches!(section.key.as_str(), "name" | "version") || section.key.starts_with("x-") {
-            continue;
-        }
+    if let Some(section) = included
+        .entry("x-shoal")
+        .filter(|section| !section.value.is_null())
+    {
+        let message = "is ignored in an included file; set it in the including file";
+        let finding = Finding::warning(section.key.as_str(), message).at(section.span);
+        findings.push(finding.with_related(item.span, "included here"));
+    }
+    // `name`, `version` and extension keys apply only to the file that contains them.
+    let is_local = |key: &str| matches!(key, "name" | "version") || key.starts_with("x-");
+    included.entries.retain(|section| !is_local(&section.key));
+    add_definitions(imported, included, |section, earlier, later| {
+        let name = &later.key;
+        let message = format!(
+            "two included files define {name} differently; rename one, or merge the files with \
+             `path: [FIRST, SECOND]`"
+        );
+        let finding = Finding::error(format!("{section}.{name}"), message).at(later.span);
+        let finding = finding.with_related(earlier.span, "defined here as well");
+        findings.push(finding.with_related(item.span, "included here"));
+    });
+}
+
+/// Adds the services and other objects of `added` that `map` lacks. For each that the two define differently, calls
+/// `on_conflict` with the section's name, the definition in `map` and the one in `added`.
+fn add_definitions(map: &mut Map, added: Map, mut on_conflict: impl FnMut(&str, &mut Entry, Entry)) {
+    for section in added.entries {
         let Some(existing_section) = map.get_mut(&section.key) else {
             map.entries.push(section);
             continue;
@@ -238,43 +258,24 @@ fn import(state: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node)
             continue;
         }
         // Later validation reports sections that are unknown or are not mappings.
-        let (Value::Map(existing_section), Value::Map(included_section)) =
+        let (Value::Map(existing), Value::Map(definitions)) =
             (&mut existing_section.value, section.value.value)
         else {
             continue;
         };
-        for (name, span, included_span) in merge_sections(existing_section, included_section) {
-            let message = format!(
-                "{name} is defined differently in an included file; rename one, or override the included \
-                 definition in another file passed with -c"
-            );
-            let finding = Finding::error(format!("{}.{name}", section.key), message).at(span);
-            let finding = finding.with_related(included_span, "defined here as well");
-            state
-                .findings
-                .push(finding.with_related(item.span, "included here"));
+        let entries = existing.entries.iter().enumerate();
+        let index: HashMap<String, usize> = entries
+            .map(|(position, entry)| (entry.key.clone(), position))
+            .collect();
+        for entry in definitions.entries {
+            match index.get(&entry.key).copied() {
+                None => existing.entries.push(entry),
+                // Merging a definition with itself would repeat the items of its lists.
+                Some(position) if existing.entries[position].value.is_equivalent(&entry.value) => {}
+                Some(position) => on_conflict(&section.key, &mut existing.entries[position], entry),
+            }
         }
     }
-}
-
-/// A name that both files define differently, with its location in the including and in the included file.
-type IncludeConflict = (String, SourceSpan, SourceSpan);
-
-/// Adds the included definitions that `section` lacks, and returns the names that the two define differently.
-fn merge_sections(section: &mut Map, included_section: Map) -> Vec<IncludeConflict> {
-    let entries = section.entries.iter().enumerate();
-    let index: HashMap<String, usize> = entries
-        .map(|(position, entry)| (entry.key.clone(), position))
-        .collect();
-    let mut conflicts = Vec::new();
-    for entry in included_section.entries {
-        match index.get(&entry.key).map(|position| &section.entries[*position]) {
-            None => section.entries.push(entry),
-            Some(existing) if existing.value.is_equivalent(&entry.value) => {}
-            Some(existing) => conflicts.push((entry.key, existing.span, entry.span)),
-        }
-    }
-    conflicts
 }
 
 #[cfg(test)]

@@ -79,9 +79,16 @@ pub fn merge(trees: Vec<Node>, findings: &mut Findings) -> Option<Node> {
     Some(apply_resets(merged))
 }
 
-/// Merges a service over the service that it extends, by the same rules as for files.
-pub fn merge_service(base: Node, over: Node, path: KeyPath<'_>, findings: &mut Findings) -> Node {
-    merge_nodes(base, over, "services.*", path, findings)
+/// Merges the definition of `name` in a top-level section, such as `services`, over one that it extends or includes.
+pub fn merge_definition(base: Node, over: Node, section: &str, name: &str, findings: &mut Findings) -> Node {
+    let path = KeyPath::Root.key(section);
+    merge_nodes(
+        base,
+        over,
+        &child_pattern(section, name),
+        path.key(name),
+        findings,
+    )
 }
 
 /// Removes the values tagged `!reset`, and clears all tags.

@@ -87,6 +87,35 @@ fn files_outside_the_project_require_opt_in() {
 }
 
 #[test]
+fn including_file_overrides_an_included_service() {
+    let folder = tempfile::tempdir().unwrap();
+    let inner = "services: {web: {image: x, user: app, environment: {A: a, B: b}, group_add: [one]}}";
+    fs::write(folder.path().join("inner.yaml"), inner).unwrap();
+    // The same definition may arrive twice.
+    let outer = "include: [inner.yaml, inner.yaml]\n\
+                 services: {web: {user: !reset null, environment: {B: c}, group_add: [two]}}";
+    fs::write(folder.path().join("compose.yaml"), outer).unwrap();
+    let loaded = load_in(folder.path(), ExternalIncludes::Deny).unwrap();
+    let web = &loaded.model.services["web"];
+    assert_eq!(web.image.as_ref().unwrap().value, "x");
+    let container = &web.template.container;
+    assert_eq!(container.user, None);
+    assert_eq!(container.env, ["A=a", "B=c"]);
+    assert_eq!(container.groups, ["one", "two"]);
+}
+
+#[test]
+fn included_files_do_not_override_each_other() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("a.yaml"), "services: {db: {image: a}}").unwrap();
+    fs::write(folder.path().join("b.yaml"), "services: {db: {image: b}}").unwrap();
+    fs::write(folder.path().join("compose.yaml"), "include: [a.yaml, b.yaml]").unwrap();
+    let errors = messages(&load_in(folder.path(), ExternalIncludes::Deny).unwrap_err());
+    let is_conflict = |message: &String| message.starts_with("two included files define db differently");
+    assert!(errors.iter().any(is_conflict), "{errors:?}");
+}
+
+#[test]
 fn included_secret_uses_its_own_env_file() {
     let folder = tempfile::tempdir().unwrap();
     let inner = folder.path().join("inner");
