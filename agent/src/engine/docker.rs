@@ -24,6 +24,7 @@ mod interfaces;
 mod logs;
 mod mark;
 mod network;
+mod oom_kills;
 mod open_files;
 mod options;
 mod pull_ledger;

@@ -27,23 +27,34 @@ pub const HELP: &str = "Examples:\n  shoal top                 # all tasks, live
      tasks of two services\n  shoal top h2              # tasks on a node\n  shoal top --no-stream \
      --format json | jq -r 'select(.CPUPercent > 80).Name'\n\
      \n\
-     100% CPU is one core.";
+     100% CPU is one core. THROTTLED % is the share of a task's busy time in which it reached its CPU limit. \
+     OOM KILLS counts its processes that the kernel has killed for lack of memory.";
 
 /// Interval between the first two samples.
 const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Refresh interval of the live display.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-const HEADERS: [&str; 8] = [
+const HEADERS: [&str; 10] = [
     "NAME",
     "NODE",
     "CPU %",
+    "THROTTLED %",
     "MEMORY",
     "LIMIT",
+    "OOM KILLS",
     "RECEIVED/S",
     "SENT/S",
     "PROCESSES",
 ];
-const OPTIONAL: [&str; 5] = ["PROCESSES", "LIMIT", "SENT/S", "RECEIVED/S", "NODE"];
+const OPTIONAL: [&str; 7] = [
+    "PROCESSES",
+    "LIMIT",
+    "SENT/S",
+    "RECEIVED/S",
+    "OOM KILLS",
+    "THROTTLED %",
+    "NODE",
+];
 
 /// Arguments of `top`.
 #[derive(Debug, Args)]
@@ -70,6 +81,8 @@ pub struct TopArgs {
 struct UsageRow {
     latest: TaskUsage,
     cpu_percent: f64,
+    /// `None` if the node does not report throttling.
+    throttled_percent: Option<f64>,
     received_bytes_per_s: f64,
     sent_bytes_per_s: f64,
 }
@@ -168,6 +181,10 @@ fn usage_row(before: Option<&TaskUsage>, now: &TaskUsage) -> UsageRow {
     UsageRow {
         latest: now.clone(),
         cpu_percent: rate_per_ns(before.cpu_ns, current.cpu_ns) * 100.0,
+        throttled_percent: current
+            .throttling
+            .zip(before.throttling)
+            .map(|(now, before)| now.percent_since(before)),
         received_bytes_per_s: rate_per_ns(before.received_bytes, current.received_bytes) * 1e9,
         sent_bytes_per_s: rate_per_ns(before.sent_bytes, current.sent_bytes) * 1e9,
     }
@@ -187,12 +204,15 @@ fn list_item(row: &UsageRow) -> ListItem {
 }
 
 fn cells(row: &UsageRow) -> Vec<String> {
+    let known = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
     vec![
         row.latest.name.clone(),
         row.latest.node.clone(),
         format!("{:.1}", row.cpu_percent),
+        known(row.throttled_percent.map(|percent| format!("{percent:.0}"))),
         format_bytes(row.latest.usage.memory_bytes),
         format_bytes(row.latest.usage.memory_limit_bytes),
+        known(row.latest.usage.oom_kills.map(|kills| kills.to_string())),
         format_bytes(row.received_bytes_per_s as u64),
         format_bytes(row.sent_bytes_per_s as u64),
         row.latest.usage.processes.to_string(),
@@ -206,8 +226,10 @@ fn to_json(row: &UsageRow) -> Value {
         "Name": row.latest.name,
         "Node": row.latest.node,
         "CPUPercent": round(row.cpu_percent),
+        "ThrottledPercent": row.throttled_percent.map(round),
         "MemoryBytes": row.latest.usage.memory_bytes,
         "MemoryLimitBytes": row.latest.usage.memory_limit_bytes,
+        "OOMKills": row.latest.usage.oom_kills,
         "ReceivedBytes": row.latest.usage.received_bytes,
         "SentBytes": row.latest.usage.sent_bytes,
         "ReceivedBytesPerSecond": round(row.received_bytes_per_s),
@@ -220,7 +242,7 @@ fn to_json(row: &UsageRow) -> Value {
 mod tests {
     use clap::Parser;
     use shoal_client::api::usage::{TaskUsage, UsageSnapshot};
-    use shoal_proto::usage::Usage;
+    use shoal_proto::usage::{CpuThrottling, Usage};
     use shoal_terminal::render::format::ListFormat;
 
     use super::{TopArgs, rows, screen_lines, table, to_json};
@@ -232,7 +254,7 @@ mod tests {
     }
 
     /// Returns a sample of `web.NUMBER` at second `at_s`, with `cpu_ms` of CPU time used so far. The task
-    /// receives 2 KiB per second.
+    /// receives 2 KiB per second. Only the node of `web.2` reports throttling and OOM kills.
     fn task(number: u64, at_s: u64, cpu_ms: u64) -> TaskUsage {
         TaskUsage {
             task: format!("t{number}"),
@@ -246,6 +268,11 @@ mod tests {
                 received_bytes: at_s * 2_048,
                 sent_bytes: 0,
                 processes: 2,
+                throttling: (number == 2).then_some(CpuThrottling {
+                    periods: at_s * 10,
+                    throttled_periods: cpu_ms / 200,
+                }),
+                oom_kills: (number == 2).then_some(1),
             },
         }
     }
@@ -263,17 +290,20 @@ mod tests {
         let before = sample(vec![task(1, 10, 500), task(2, 10, 0)]);
         let now = sample(vec![task(1, 12, 600), task(2, 12, 3_000), task(3, 12, 900)]);
         let rows = rows(&before, &now);
-        let shown = table(&rows, 80);
-        let expected = "NAME    NODE   CPU %   MEMORY   LIMIT   RECEIVED/S   SENT/S   PROCESSES\n\
-                        web.2   h1     150.0   3MiB     1GiB    2KiB         0B       2\n\
-                        web.1   h1     5.0     3MiB     1GiB    2KiB         0B       2\n\
-                        web.3   h1     0.0     3MiB     1GiB    0B           0B       2\n";
+        let shown = table(&rows, 120);
+        let expected = "NAME    NODE   CPU %   THROTTLED %   MEMORY   LIMIT   OOM KILLS   RECEIVED/S   SENT/S   PROCESSES\n\
+                        web.2   h1     150.0   75            3MiB     1GiB    1           2KiB         0B       2\n\
+                        web.1   h1     5.0     -             3MiB     1GiB    -           2KiB         0B       2\n\
+                        web.3   h1     0.0     -             3MiB     1GiB    -           0B           0B       2\n";
         assert_eq!(shown, expected);
         let data = to_json(&rows[0]);
         assert_eq!(
             (&data["Name"], &data["CPUPercent"]),
             (&"web.2".into(), &150.0.into())
         );
+        assert_eq!(data["ThrottledPercent"], 75.0);
+        assert_eq!(data["OOMKills"], 1);
+        assert!(to_json(&rows[1])["OOMKills"].is_null());
         let line = TestCli::parse_from(["top", "--format", "{{.Name}} {{.Processes}}", "web"]);
         let ListFormat::Rows(template) = line.args.format else {
             panic!("expected a template format");

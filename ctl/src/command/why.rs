@@ -1,10 +1,13 @@
 //! `shoal why`: prints a manager's explanation of the state of a task, service or node.
 //!
 //! The output has the scheduling result for each node, suggested fixes, and the events that led to the
-//! current state.
+//! current state. The tasks that reach their resource limits come last, because they must be measured.
+
+mod limits;
 
 use clap::Args;
 use serde_json::{Value, json};
+use shoal_client::api::Freshness;
 use shoal_client::api::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult, Shortfall};
 use shoal_client::exit::Exit;
 use shoal_client::inspect;
@@ -13,6 +16,9 @@ use shoal_client::view::why::{fixes_heading, issue_rows};
 use shoal_terminal::render::output::{Format, FormatArgs, print_line, write_stdout};
 use shoal_terminal::render::table;
 use shoal_text::escape;
+
+use self::limits::LimitReport;
+use super::warn;
 
 /// Text that `--help` prints after the options.
 pub const HELP: &str = "Examples:\n  shoal why web            # a service: each slot that is not in its desired state, and \
@@ -36,12 +42,38 @@ pub struct WhyArgs {
 
 pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<Exit> {
     let kind = args.kind.as_deref().unwrap_or_default();
-    let explanation = session.cluster().await?.why(&args.wanted, kind).await?;
-    match args.output.format {
-        Format::Json => print_line(to_json(&explanation)),
-        Format::Table => write_stdout(&render_text(&explanation)),
+    let mut cluster = session.cluster().await?;
+    let explanation = cluster.why(&args.wanted, kind).await?;
+    if matches!(args.output.format, Format::Table) {
+        write_stdout(&render_text(&explanation));
+    }
+    // Only the leader reaches the agents, and a stale read must not wait for one.
+    let report = match session.freshness {
+        Freshness::Linearizable => limits::check(&cluster, &explanation).await,
+        Freshness::Stale | Freshness::BestEffort => LimitReport::default(),
     };
+    match args.output.format {
+        Format::Json => {
+            let mut data = to_json(&explanation);
+            data["LimitsReached"] = json!(report.findings);
+            print_line(data)
+        }
+        Format::Table => write_stdout(&render_limits(&report.findings)),
+    };
+    warn(&report.warnings);
     Ok(Exit::Success)
+}
+
+fn render_limits(findings: &[String]) -> String {
+    if findings.is_empty() {
+        return String::new();
+    }
+    let mut out =
+        "\nLimits reached (set by deploy.resources.limits, or --limit-cpu and --limit-memory):\n".to_owned();
+    for finding in findings {
+        out.push_str(&format!("  {}\n", escape::line(finding)));
+    }
+    out
 }
 
 fn render_text(explanation: &Explanation) -> String {

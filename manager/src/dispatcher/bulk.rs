@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::NodeState;
@@ -94,6 +94,8 @@ impl BulkState {
 #[derive(Debug)]
 struct BulkConnection {
     bulk_id: u64,
+    /// The time until which the agent may open the connection. The request that waited for it may be cancelled earlier.
+    open_by: Instant,
     /// Turns true when the agent opens the connection.
     open: watch::Sender<bool>,
     /// Sends requests to the agent. `None` until the agent opens the connection.
@@ -205,6 +207,7 @@ impl Dispatcher {
                 node,
                 BulkConnection {
                     bulk_id,
+                    open_by: Instant::now() + OPEN_TIMEOUT,
                     open,
                     down: None,
                     requests: BTreeMap::new(),
@@ -297,9 +300,12 @@ pub(super) fn envelope(request: u64, message: AgentRequest) -> wire::BulkDown {
 }
 
 impl BulkConnection {
-    /// Returns whether the connection is open or has been requested.
+    /// Returns whether the connection is open or has just been requested.
     fn is_usable(&self) -> bool {
-        self.down.as_ref().is_none_or(|down| !down.is_closed())
+        match &self.down {
+            Some(down) => !down.is_closed(),
+            None => Instant::now() < self.open_by,
+        }
     }
 }
 
@@ -408,12 +414,26 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn connection_that_was_not_opened_in_time_is_requested_again() {
+        let requested = |open_by| BulkConnection {
+            bulk_id: 0,
+            open_by,
+            open: watch::Sender::new(false),
+            down: None,
+            requests: BTreeMap::new(),
+        };
+        assert!(requested(Instant::now() + Duration::from_secs(3_600)).is_usable());
+        assert!(!requested(Instant::now()).is_usable());
+    }
+
     #[tokio::test]
     async fn cancels_a_timed_out_request_and_frees_its_slot() {
         let (bulk, node) = (BulkConnections::default(), NodeId::new(Timestamp::ZERO, 1));
         let (down, mut agent) = mpsc::channel(REQUEST_BUFFER);
         let connection = BulkConnection {
             bulk_id: 0,
+            open_by: Instant::now(),
             open: watch::Sender::new(true),
             down: Some(down),
             requests: BTreeMap::new(),

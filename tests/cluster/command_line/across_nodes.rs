@@ -22,6 +22,7 @@ shoal_tests::scenarios!(
         exec_works_in_a_task_on_another_node,
         port_forward_outlives_a_reset_and_a_task,
         cp_keeps_its_memory_and_its_target,
+        top_and_why_show_throttling_and_oom_kills,
         lists_fit_the_terminal_and_follow_changes,
         stack_stop_keeps_an_anonymous_volume_that_is_out_of_reach,
         stored_credentials_are_used_after_a_reschedule,
@@ -31,6 +32,33 @@ shoal_tests::scenarios!(
 /// Creates a cluster with the manager h1 and the worker h2.
 fn cluster() -> Result<Cluster> {
     Cluster::new(2, 1)
+}
+
+/// The agent of h2 is frozen at the end, so its session stays open and its requests hang.
+fn top_and_why_show_throttling_and_oom_kills(cluster: &Cluster) -> Result<()> {
+    cluster.ok(
+        "service create --name starved --no-resolve-image --constraint node.hostname==h2 --stop-signal KILL \
+         --limit-cpu 0.1 --limit-memory 32M shoal/idle:1 sh -c 'tail /dev/zero; while :; do :; done'",
+    )?;
+    let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
+    for command in [
+        "shoal top starved --format '{{.OOMKills}} {{.ThrottledPercent}}' | grep '^1 [1-9]'",
+        "shoal why starved | grep 'starved.1 on h2: throttled by its CPU limit'",
+        "shoal why h2 | grep 'starved.1 on h2: the kernel killed 1 of its processes'",
+    ] {
+        manager.wait_sh("the reached limits", TIMEOUT, command)?;
+    }
+    worker.sh("pkill -STOP -x shoal-agent")?;
+    let explained = expect_output(
+        cluster,
+        "shoal why starved",
+        SUCCESS,
+        &["service starved: ", "warning: "],
+    );
+    worker.sh("pkill -CONT -x shoal-agent")?;
+    explained?;
+    cluster.wait_ready(2)?;
+    cluster.ok("service rm starved").map(drop)
 }
 
 /// A stack with a volume. The test places it on host 2 and manages it from host 1.

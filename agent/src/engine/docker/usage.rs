@@ -3,15 +3,17 @@
 use bollard::models::{ContainerMemoryStats, ContainerStatsResponse};
 use bollard::query_parameters::StatsOptionsBuilder;
 use futures::StreamExt as _;
+use shoal_proto::usage::CpuThrottling;
 
-use super::DockerEngine;
+use super::{DockerEngine, oom_kills};
 use crate::engine::{EngineError, EngineResult, Usage};
 
 pub(super) async fn fetch(engine: &DockerEngine, container: &str) -> EngineResult<Usage> {
     let options = StatsOptionsBuilder::new().stream(false).one_shot(true).build();
     let mut samples = std::pin::pin!(engine.client()?.stats(container, Some(options)));
-    match samples.next().await {
-        Some(Ok(stats)) => Ok(usage(&stats)),
+    let (sample, kills) = futures::future::join(samples.next(), oom_kills::count(engine, container)).await;
+    match sample {
+        Some(Ok(stats)) => Ok(usage(&stats, kills)),
         Some(Err(error)) => Err(engine.convert_error(error)),
         None => Err(EngineError::NotFound(format!(
             "no stats available for container {container}"
@@ -19,8 +21,12 @@ pub(super) async fn fetch(engine: &DockerEngine, container: &str) -> EngineResul
     }
 }
 
-fn usage(stats: &ContainerStatsResponse) -> Usage {
+fn usage(stats: &ContainerStatsResponse, oom_kills: Option<u64>) -> Usage {
     let cpu = stats.cpu_stats.as_ref().and_then(|cpu| cpu.cpu_usage.as_ref());
+    let throttling = stats
+        .cpu_stats
+        .as_ref()
+        .and_then(|cpu| cpu.throttling_data.as_ref());
     let memory = stats.memory_stats.as_ref();
     let networks = || stats.networks.iter().flatten().map(|(_, network)| network);
     // Use the Engine's sample time, because the response may be delayed.
@@ -39,6 +45,11 @@ fn usage(stats: &ContainerStatsResponse) -> Usage {
             .as_ref()
             .and_then(|pids| pids.current)
             .unwrap_or_default(),
+        throttling: throttling.map(|counts| CpuThrottling {
+            periods: counts.periods.unwrap_or_default(),
+            throttled_periods: counts.throttled_periods.unwrap_or_default(),
+        }),
+        oom_kills,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Wire conversions for task resource usage. The wire message also carries the task ID.
 
 use crate::id::TaskId;
-use crate::usage::Usage;
+use crate::usage::{CpuThrottling, Usage};
 use crate::wire;
 
 impl wire::TaskUsage {
@@ -16,6 +16,11 @@ impl wire::TaskUsage {
             received_bytes: usage.received_bytes,
             sent_bytes: usage.sent_bytes,
             processes: usage.processes,
+            throttling: usage.throttling.map(|counts| wire::CpuThrottling {
+                periods: counts.periods,
+                throttled_periods: counts.throttled_periods,
+            }),
+            oom_kills: usage.oom_kills,
         }
     }
 }
@@ -30,6 +35,11 @@ impl From<&wire::TaskUsage> for Usage {
             received_bytes: usage.received_bytes,
             sent_bytes: usage.sent_bytes,
             processes: usage.processes,
+            throttling: usage.throttling.as_ref().map(|counts| CpuThrottling {
+                periods: counts.periods,
+                throttled_periods: counts.throttled_periods,
+            }),
+            oom_kills: usage.oom_kills,
         }
     }
 }
