@@ -19,6 +19,7 @@
 //!
 //! Certificate renewal and polling of the node description run in the background, across sessions.
 
+mod access_log;
 mod backoff;
 mod bulk;
 mod content;

@@ -46,6 +46,7 @@ pub(crate) struct Config {
 pub(crate) struct ServedRoute {
     pub(crate) spec: Route,
     pub(crate) service: String,
+    pub(crate) service_id: ServiceId,
     pub(crate) allowed: AddressSet,
     pub(crate) cookie: Option<StickyCookie>,
     pub(crate) request_headers: HeaderEdits,
@@ -193,6 +194,7 @@ impl Registry {
         for spec in std::mem::take(&mut service.routes) {
             let route = Arc::new(ServedRoute {
                 service: service.name.clone(),
+                service_id: service.id,
                 allowed: AddressSet::new(&spec.allow),
                 cookie: spec.sticky.then(|| StickyCookie::new(&service)),
                 request_headers: HeaderEdits::new(&spec.request_headers),

@@ -14,6 +14,7 @@ use http_body::Body;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use shoal_proto::ingress::proxy::HEALTH_PATH;
 
 use crate::backend::Transport;
 use crate::client::{ClientConnection, OpenRequest};
@@ -27,7 +28,6 @@ use crate::routing::{PathMatch, host_name, strip_prefix};
 use crate::stall::StallGuard;
 use crate::traffic::AccessEntry;
 
-const HEALTH_PATH: &str = "/.well-known/shoal/health";
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 /// The largest body for [`Transport::Small`].
 const SMALL_BODY_BYTES: u64 = 16 * 1024;
@@ -196,6 +196,8 @@ impl Exchange<'_> {
         let found = config.hosts.get(host).ok_or(Refusal::NoRoute)?.find(path)?;
         if let Some(entry) = &mut self.entry {
             entry.set("service", &found.route.service);
+            // The id decides who may read the entry, because another stack may later have a service of this name.
+            entry.set("service_id", &found.route.service_id.to_string());
         }
         self.route = Some(found.route.clone());
         Ok(found)

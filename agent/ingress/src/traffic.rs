@@ -49,6 +49,7 @@ impl RouteCounters {
 }
 
 /// A line of the access log, which is written when dropped. Queries and headers can hold credentials, and are left out.
+/// The agent parses these lines for `shoal ingress logs`.
 pub(crate) struct AccessEntry {
     fields: Value,
     started: Instant,

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    SessionContext, convert, exec, host_paths, host_usage, image, logs, status_error, task_stream, upload,
-    usage, volume,
+    SessionContext, access_log, convert, exec, host_paths, host_usage, image, logs, status_error,
+    task_stream, upload, usage, volume,
 };
 use crate::engine::exec::ATTACHED;
 use crate::network::port_conflict;
@@ -224,6 +224,7 @@ async fn route(
         Down::OpenStream(params) => task_stream::open(context, out, params, input).await,
         Down::ReadHealthLog(task) => report_health_log(context, out, task.parse()?).await,
         Down::MeasureHost(_) => host_usage::measure(&**engine, out).await,
+        Down::SearchAccessLog(params) => access_log::search(out, params).await,
         Down::LookAtVolumes(params) => volume::list(context, out, params).await,
         Down::RemoveVolume(params) => Ok(crate::volumes::remove(&**engine, cluster, &params.name).await?),
         Down::MarkVolume(params) => Ok(engine.mark_volume(&params.name, params.mark.parse()?).await?),

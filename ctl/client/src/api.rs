@@ -18,6 +18,7 @@
 //! Streaming calls that may have side effects (exec, image upload, volume backup and restore) are never
 //! retried. They wait for a leader and are then sent once.
 
+pub mod access_log;
 mod backup;
 pub mod backup_target;
 mod conflict;

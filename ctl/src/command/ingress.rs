@@ -1,7 +1,8 @@
-//! `shoal ingress`: shows and changes the settings of the ingress proxy. The submodules hold `shoal route` and
-//! `shoal cert`.
+//! `shoal ingress`: shows and changes the settings of the ingress proxy, and reads its access log. The submodules
+//! also hold `shoal route` and `shoal cert`.
 
 pub mod cert;
+mod logs;
 pub mod route;
 mod status;
 
@@ -30,6 +31,9 @@ const SELF_SIGNED: &str = "self-signed";
 pub enum IngressCommand {
     /// Show the proxy's settings, and its state on each node
     Status(FormatArgs),
+    /// Show the newest requests in the access logs of all nodes
+    #[command(after_help = logs::HELP)]
+    Logs(logs::AccessLogArgs),
     /// Change the proxy's ports, nodes, load balancers, default certificate or access log
     #[command(
         after_help = "Examples:\n  shoal ingress update --http-port 8080 --https-port 8443\n  shoal ingress update \
@@ -75,7 +79,7 @@ pub struct IngressUpdateArgs {
     /// Whether the agents open the two ports in a firewall that denies by default; your explicit rules always apply
     #[arg(long, value_name = "MODE", value_parser = ["auto", "manual"])]
     firewall: Option<String>,
-    /// Log each request to the journal of shoal-ingress
+    /// Log each request to the journal of its node, for `shoal ingress logs`
     #[arg(long, value_name = "STATE", value_parser = ["on", "off"])]
     access_log: Option<String>,
 }
@@ -111,6 +115,7 @@ impl IngressCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Status(output) => status::run(session, output.format).await,
+            Self::Logs(args) => logs::run(session, args).await,
             Self::Update(args) => update(session, false, |settings| args.clone().apply(settings)).await,
             Self::Acme(AcmeCommand::Enable(args)) => {
                 let acme = Some(AcmeSettings {

@@ -13,6 +13,7 @@
 //!
 //! Authorization and forwarding to the leader happen before a request reaches a handler.
 
+mod access_log;
 mod audit;
 mod backup;
 mod backup_target;

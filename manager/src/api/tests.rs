@@ -1,6 +1,7 @@
 //! Tests of the gRPC API over real TLS. This file holds the fake agent and the request builders that they
 //! share.
 
+mod access_log;
 mod audit;
 mod bulk_agent;
 mod clock;

@@ -277,6 +277,7 @@ async fn route_responses(dispatcher: &Dispatcher, node: NodeId, inbound: &mut St
             AgentResponse::LocalImage(image) => image.request,
             AgentResponse::HealthLog(log) => log.request,
             AgentResponse::HostUsage(usage) => usage.request,
+            AgentResponse::AccessLog(found) => found.request,
             AgentResponse::End(end) => end.request,
             // These messages are valid only in a pipe or as the first message, so close the connection.
             AgentResponse::Attach(_)

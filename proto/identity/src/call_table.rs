@@ -183,6 +183,7 @@ pub const ACCESS_RULES: &[AccessRule] = &[
         Admin,
         "backup target add or update",
     ),
+    operators("/shoal.v1.Control/ReadAccessLog", Deployer, "ingress logs"),
     operators("/shoal.v1.Control/ReadServiceLogs", Deployer, "service logs"),
     operators("/shoal.v1.Control/Rebalance", Admin, "rebalance"),
     operators("/shoal.v1.Control/RelabelConfig", Deployer, "config update"),

@@ -12,6 +12,9 @@ use crate::id::{ServiceId, TaskId};
 use crate::object::target::TargetPorts;
 use crate::spec::route::Route;
 
+/// The path at which a load balancer checks the proxy.
+pub const HEALTH_PATH: &str = "/.well-known/shoal/health";
+
 /// The upper bounds of the buckets of [`RouteTraffic::durations`], in milliseconds.
 pub const DURATION_BUCKETS_MS: [u64; 10] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000];
 

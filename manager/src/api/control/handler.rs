@@ -15,9 +15,9 @@ use super::stack::{pull, revision};
 use super::task::usage;
 use super::volume::{relocate, transfer};
 use super::{
-    ControlService, audit, backup, backup_target, certificate, cluster, config, content, docker, image,
-    ingress, job, network, node, notifier, operator, rebalance, registry, release, secret, service, simulate,
-    stack, task, volume, why,
+    ControlService, access_log, audit, backup, backup_target, certificate, cluster, config, content, docker,
+    image, ingress, job, network, node, notifier, operator, rebalance, registry, release, secret, service,
+    simulate, stack, task, volume, why,
 };
 use crate::api::{blob, exec, logs, task_stream, watch, write};
 use crate::rpc::{ResponseStream, RpcResult};
@@ -118,6 +118,7 @@ routes! {
     logout_registry(wire::RemoveRequest) -> wire::Done = registry::logout;
     get_ingress(wire::GetIngressRequest) -> wire::IngressStatus = ingress::get;
     update_ingress(wire::UpdateIngressRequest) -> wire::Done = ingress::update;
+    read_access_log(wire::ReadAccessLogRequest) -> wire::AccessLog = access_log::read;
     list_routes(wire::ListRequest) -> wire::ListRoutesResponse = ingress::list_routes;
     list_certificates(wire::ListRequest) -> wire::ListCertificatesResponse = certificate::list;
     add_certificate(wire::AddCertificateRequest) -> wire::CertificateAdded = certificate::add;

@@ -153,7 +153,7 @@ fn expected_role(name: &str) -> OperatorRole {
     let is_read = name.starts_with("Get") || name.starts_with("List");
     match name {
         _ if is_about(&["Operator", "Audit", "Token", "BackupUrl"]) => OperatorRole::Admin,
-        "AcceptBackups" | "RestoreVolume" => OperatorRole::Deployer,
+        "AcceptBackups" | "ReadAccessLog" | "RestoreVolume" => OperatorRole::Deployer,
         _ if is_read => OperatorRole::Viewer,
         "DiagnoseNetwork" | "MeasureTasks" | "Simulate" | "Watch" | "WhoAmI" => OperatorRole::Viewer,
         "Exec" | "OpenTaskStream" | "RemoveVolume" | "StartBackup" | "SteerJob" | "UploadBlob" => {

@@ -9,8 +9,9 @@ use super::peers::{
     socket_io_on_gunicorn_works_with_a_sticky_route, traefik_treats_the_same_requests_alike,
 };
 use crate::deploys::{run, write};
-use crate::exit_code::{ROLLED_BACK, SUCCESS, assert_exit};
+use crate::exit_code::{DENIED, ROLLED_BACK, SUCCESS, assert_exit};
 use crate::https::site::{Site, UNTRUSTED};
+use crate::operators::{add_operator, run_as};
 
 const HOST: &str = "web.example.com";
 const URL: &str = "https://web.example.com";
@@ -342,6 +343,41 @@ fn metrics_and_the_access_log_record_requests(site: &Site) -> Result<()> {
     let entry: Value = serde_json::from_str(line).expect("JSON");
     assert_eq!(entry["status"], 200, "{entry}");
     assert_eq!(entry["client"], site.cluster.bed.switch_address(), "{entry}");
+    check_ingress_logs(site)
+}
+
+/// `shoal ingress logs` reads the journals of both nodes. The access log must be on.
+fn check_ingress_logs(site: &Site) -> Result<()> {
+    let cluster = &site.cluster;
+    site.wait_for_text("h2 404", || {
+        site.curl(2, "http://uncounted.test/.well-known/shoal/health")?;
+        site.curl(2, "http://uncounted.test/lost")?;
+        cluster.shoal("ingress logs uncounted.test --status 4xx --until 0s --format '{{.Node}} {{.Status}}'")
+    })?;
+    let all = cluster.ok("ingress logs --since 1h")?;
+    assert!(
+        all.contains("web.1") && all.contains("counted.example.com/logged"),
+        "{all}"
+    );
+    assert!(
+        all.contains("uncounted.test/lost") && !all.contains("/shoal/health"),
+        "{all}"
+    );
+
+    add_operator(cluster, "dee", "--role deployer")?;
+    let routed = run_as(cluster, "dee", "shoal ingress logs")?.ok()?;
+    assert!(
+        routed.contains("/logged") && !routed.contains("/lost"),
+        "{routed}"
+    );
+    cluster.ok("operator update dee --stack elsewhere")?;
+    let foreign = run_as(cluster, "dee", "shoal ingress logs")?.ok()?;
+    assert!(!foreign.contains("/logged"), "{foreign}");
+    assert_exit(
+        &run_as(cluster, "dee", "shoal ingress logs counted.example.com")?,
+        DENIED,
+        &["service web"],
+    );
     Ok(())
 }
 
