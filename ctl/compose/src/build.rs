@@ -19,6 +19,9 @@ pub enum ImageSource {
     Registry,
     /// The images of services with a `build:` section are built first.
     Built,
+    /// Nothing is built, and the caller finds the images of services with a `build:` section in the cluster. An
+    /// [`ImageBuild`] then has only the names of its image and its users.
+    Deployed,
 }
 
 /// A platform that an image is built for.

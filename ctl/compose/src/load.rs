@@ -101,7 +101,7 @@ pub struct LoadedStack {
     pub tree: Node,
     /// The base directory for the relative paths in `tree`.
     pub project_dir: PathBuf,
-    /// Image builds by full service name. Empty unless building is enabled.
+    /// Image builds by full service name. Empty with [`ImageSource::Registry`].
     pub builds: BTreeMap<String, ImageBuild>,
     /// Paths of the project's environment files that were read.
     pub env_files: Vec<String>,
@@ -241,7 +241,7 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
 
     // Validate the model as a whole, and then the specs that it converts to.
     let stack = stack_name(&variables, &model, findings);
-    if options.images == ImageSource::Built {
+    if options.images != ImageSource::Registry {
         builds = build::assign_image_names(&mut model, builds, &stack, findings);
     }
     let unresolved = resolve_offline(&mut model, &stack, options, findings);

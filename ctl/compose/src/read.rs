@@ -108,9 +108,9 @@ pub fn model(tree: &Node, reader: &mut ModelReader<'_>) -> ComposeModel {
     model
 }
 
-/// Reads the `build:` sections, by service key. Returns an empty map if building is disabled.
+/// Reads the `build:` sections, by service key. Returns an empty map with [`ImageSource::Registry`].
 pub fn builds(tree: &Node, reader: &mut ModelReader<'_>) -> BTreeMap<String, ImageBuild> {
-    if reader.images != ImageSource::Built {
+    if reader.images == ImageSource::Registry {
         return BTreeMap::new();
     }
     let Some(map) = tree.as_map() else {

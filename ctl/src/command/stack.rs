@@ -8,6 +8,7 @@ pub mod deploy;
 pub mod diff;
 pub mod files;
 pub mod history;
+mod keep;
 mod leftovers;
 mod locations;
 mod notes;

@@ -7,6 +7,7 @@
 #![cfg(unix)]
 
 mod backup;
+mod builds;
 mod conflicts;
 mod copies;
 mod ingress;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path as FilePath, PathBuf};
 
 use super::{ModelReader, Section};
-use crate::build::{BuildPlatform, ImageBuild};
+use crate::build::{BuildPlatform, ImageBuild, ImageSource};
 use crate::source::SourceSpan;
 use crate::yaml::key_path::KeyPath;
 use crate::yaml::tree::{Map, Node};
@@ -51,6 +51,23 @@ pub(super) fn read(
     let map = service.as_map()?;
     let entry = map.entry("build").filter(|entry| !entry.value.is_null())?;
     let section = &reader.as_section(&entry.value, path.key("build"))?;
+    let tags = reader.texts(section, "tags");
+    let names = ImageBuild {
+        is_unnamed: false,
+        span: entry.span,
+        image: reader.text(&Section { map, path }, "image"),
+        base_services: BTreeMap::new(),
+        users: BTreeSet::new(),
+        context: String::new(),
+        inline_dockerfile: None,
+        options: tags.iter().map(|tag| format!("--tag={tag}")).collect(),
+        environment: BTreeMap::new(),
+        platforms: Vec::new(),
+    };
+    // The other keys may need secrets and variables that only a build has.
+    if reader.images == ImageSource::Deployed {
+        return Some(names);
+    }
     for key in ["privileged", "isolation"] {
         if let Some(span) = section.key_span(key) {
             let message = "`docker build` has no such option; remove it";
@@ -84,16 +101,13 @@ pub(super) fn read(
     }
     let platforms = platforms(reader, &Section { map, path }, section);
     Some(ImageBuild {
-        is_unnamed: false,
-        span: entry.span,
-        image: reader.text(&Section { map, path }, "image"),
         base_services: bases,
-        users: BTreeSet::new(),
         context,
         inline_dockerfile,
         options,
         environment,
         platforms,
+        ..names
     })
 }
 

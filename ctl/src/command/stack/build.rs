@@ -27,7 +27,7 @@ pub(super) use self::docker::DockerCli;
 
 /// Container label with the ID of a locally built image that has no digest. A rebuild changes the label and
 /// so replaces the tasks.
-const BUILT_LABEL: &str = "io.shoal.built";
+pub(super) const BUILT_LABEL: &str = "io.shoal.built";
 
 /// Maximum length of an image tag.
 const TAG_CHARS_MAX: usize = 128;
@@ -35,8 +35,10 @@ const TAG_CHARS_MAX: usize = 128;
 /// Whether images are built, and how they reach the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BuildMode {
-    /// Skips the build. A dry run uses the existing images.
+    /// Builds nothing, for a plan. A service that was never built gets the name of its image.
     Skip,
+    /// Builds nothing, so every image must be in the cluster or in a registry.
+    Keep,
     /// Builds the images. Those that the file names stay on this machine, and the others are uploaded.
     Local,
     /// Builds the images and pushes them to their registries.
@@ -45,30 +47,11 @@ pub(super) enum BuildMode {
     Ship,
 }
 
-/// Gives each service that a deploy would upload the image that it runs now, because a plan builds nothing and no registry
-/// has that image. Returns the names of these services.
-pub(super) fn keep_uploaded_images(
-    builds: &BTreeMap<String, ImageBuild>,
-    services: &mut [ServiceSpec],
-    running: &BTreeMap<String, ServiceSpec>,
-) -> Vec<String> {
-    let is_unnamed = |service: &ServiceSpec| {
-        build::build_for(builds, &service.name).is_some_and(|(_, build)| build.is_unnamed)
-    };
-    let mut names = Vec::new();
-    for ServiceSpec { name, template, .. } in services.iter_mut().filter(|service| is_unnamed(service)) {
-        template.container.pull = PullPolicy::Never;
-        let current = running.get(name).map(|current| &current.template);
-        if let Some(current) = current.filter(|current| current.container.is_uploaded()) {
-            template.container.image.clone_from(&current.container.image);
-            template
-                .placement
-                .platforms
-                .clone_from(&current.placement.platforms);
-        }
-        names.push(name.clone());
+impl BuildMode {
+    /// Returns whether this mode runs `docker build`.
+    pub(super) const fn builds(self) -> bool {
+        !matches!(self, Self::Skip | Self::Keep)
     }
-    names
 }
 
 /// The result of one `build:` section.
@@ -161,14 +144,7 @@ pub(super) async fn build_all(
         Some((service, name, build))
     });
     let users = Vec::from_iter(users);
-    if mode == BuildMode::Skip || users.is_empty() {
-        for (service, ..) in users {
-            anstream::eprintln!(
-                "note: {}: {} is not built for a plan; using the image as it is",
-                service.name,
-                service.template.container.image
-            );
-        }
+    if !mode.builds() || users.is_empty() {
         return Ok(BTreeMap::new());
     }
     if mode == BuildMode::Push {

@@ -21,6 +21,7 @@ use shoal_client::exit::{Exit, usage_error};
 use shoal_client::plan::{self, PlannedChange};
 use shoal_client::registry_auth;
 use shoal_client::session::Session;
+use shoal_compose::build::build_for;
 use shoal_compose::{ConvertedStack, LoadedStack};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::registry::registry_of;
@@ -31,12 +32,12 @@ use shoal_terminal::render::output::{Format, print_line, write_stdout};
 use shoal_terminal::wait::{Goal, WaitArgs, WaitSummary, success_label, suggest_stack_wait};
 use shoal_text::words::short_digests;
 
-use super::build::{BuildMode, DockerCli, build_all, keep_uploaded_images};
+use super::build::{BuildMode, DockerCli, build_all};
 use super::data::{self, LocalData};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
-use super::{backups, leftovers, outcome, replicas, ship, unset};
+use super::{backups, keep, leftovers, outcome, replicas, ship, unset};
 use crate::command::images::{ImageResolver, ResolvePolicy};
 use crate::command::ingress::route;
 use crate::command::{failover, warn};
@@ -117,7 +118,7 @@ pub(super) struct PreparedStack {
     pub(super) data: LocalData,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
-    /// The specs of those that the file has, by name.
+    /// The specs of those that the deploy has or takes an image from, by name.
     running: BTreeMap<String, ServiceSpec>,
     /// A warning for each service that the file no longer has, and that stays.
     leftovers: Vec<String>,
@@ -166,7 +167,7 @@ pub(super) async fn prepare(
     if options.stack.is_none() && before.is_empty() {
         warn_about_duplicate_stack(&mut cluster, &loaded).await?;
     }
-    let running = running_specs(&mut cluster, &converted.spec.services, &before).await?;
+    let running = running_specs(&mut cluster, &loaded, &converted.spec.services, &before).await?;
     let mut data = LocalData::settle(&mut cluster, &loaded, &before, options, &mut converted).await?;
     converted.check_live_directories(&running).map_err(usage_error)?;
     let live = before.iter().map(|row| &row.service);
@@ -180,9 +181,12 @@ pub(super) async fn prepare(
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;
     }
-    // Build the images that have `build:`, and pin the others to digests.
+    // Build or keep the images that have `build:`, and pin the others to digests.
     let services = &mut converted.spec.services;
-    let built = build_images(&mut cluster, &loaded, services, &running, options.build_mode).await?;
+    let built = match options.build_mode.builds() {
+        true => build_images(&mut cluster, &loaded, services, options.build_mode).await?,
+        false => keep::keep_images(&loaded, services, &running, options)?,
+    };
     let mut resolver = ImageResolver::new(&mut cluster, &credentials);
     let unbuilt = services
         .iter_mut()
@@ -228,14 +232,10 @@ async fn build_images(
     cluster: &mut ClusterClient,
     loaded: &LoadedStack,
     services: &mut [ServiceSpec],
-    running: &BTreeMap<String, ServiceSpec>,
     mode: BuildMode,
 ) -> anyhow::Result<Vec<String>> {
     let docker = DockerCli::default();
     let built = build_all(&docker, &loaded.builds, services, mode).await?;
-    if mode == BuildMode::Skip {
-        return Ok(keep_uploaded_images(&loaded.builds, services, running));
-    }
     ship::ship(cluster, &docker, services, &built, mode).await?;
     Ok(built.into_keys().collect())
 }
@@ -272,6 +272,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         prune: args.prune,
         resolve: args.resolve_image,
         build_mode: match args {
+            _ if !args.files.has_build_flag() => BuildMode::Keep,
             StackDeployArgs { dry_run: true, .. } => BuildMode::Skip,
             StackDeployArgs { push: true, .. } => BuildMode::Push,
             StackDeployArgs { ship: true, .. } => BuildMode::Ship,
@@ -418,18 +419,23 @@ pub(super) async fn stack_services(
     cluster.services(vec![format!("stack={stack}")]).await
 }
 
-/// Fetches the current spec of each service in `desired` that already exists, by name.
+/// Fetches the current spec of each service in `desired` that already exists, and of those that build their images, by
+/// name.
 async fn running_specs(
     cluster: &mut ClusterClient,
+    loaded: &LoadedStack,
     desired: &[ServiceSpec],
     before: &[ServiceRow],
 ) -> anyhow::Result<BTreeMap<String, ServiceSpec>> {
+    let names = desired.iter().map(|service| service.name.as_str());
+    let owners = names.clone().filter_map(|name| build_for(&loaded.builds, name));
+    let wanted: BTreeSet<&str> = owners.map(|(owner, _)| owner).chain(names).collect();
     let mut running = BTreeMap::new();
     for Service {
         id, name, settings, ..
     } in before.iter().map(|row| &row.service)
     {
-        if desired.iter().any(|service| service.name == *name) {
+        if wanted.contains(name.as_str()) {
             let revision = cluster.service(&id.text()).await?.revision;
             let spec = ServiceSpec {
                 name: name.clone(),

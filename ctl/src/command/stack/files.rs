@@ -57,7 +57,7 @@ pub struct ComposeFileArgs {
     #[arg(long)]
     include_outside: bool,
     /// Build the images of services that have build:, using the local Docker; a deploy uploads those that have no
-    /// image:
+    /// image:. Without this flag, a deploy keeps the images that were uploaded
     #[arg(long)]
     build: bool,
     /// Treat warnings, such as an unset variable, as errors
@@ -157,10 +157,16 @@ impl ComposeFileArgs {
         Ok(loaded)
     }
 
-    /// Like [`Self::load`], but leaves the findings about local paths to the caller, who can compare them with the cluster.
+    /// Like [`Self::load`], but leaves the findings about local paths and about images that are not built to the caller,
+    /// who can compare them with the cluster.
     pub(super) fn load_for_cluster(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
         self.load_with(&LoadOptions {
             defers_local_paths: true,
+            images: if self.build {
+                ImageSource::Built
+            } else {
+                ImageSource::Deployed
+            },
             ..self.load_options(stack)?
         })
     }
@@ -210,6 +216,11 @@ impl ComposeFileArgs {
             }
             result => result.map_err(promote_warnings),
         }
+    }
+
+    /// Returns whether `--build` was given.
+    pub(super) const fn has_build_flag(&self) -> bool {
+        self.build
     }
 
     /// Returns whether any file was given with `-c`.

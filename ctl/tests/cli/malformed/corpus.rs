@@ -94,7 +94,6 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ("services: {web: {image: 'x:'}}\n", "not a tag"),
     ("services: {web: {image: 'x@sha256:12'}}\n", "64 hexadecimal"),
     ("services: {web: {image: [x]}}\n", "a single value"),
-    ("services: {web: {build: .}}\n", "--build"),
     ("services: {web: {image: x, imgae: y}}\n", "did you mean image"),
     (
         "services: {web: {image: x, replicas: 2}}\n",

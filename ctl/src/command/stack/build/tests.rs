@@ -12,7 +12,8 @@ use shoal_compose::build::ImageSource;
 use shoal_compose::{ComposeInput, LoadOptions};
 use shoal_proto::object::service::ServiceSpec;
 
-use super::{BUILT_LABEL, BuildMode, DockerCli, build_all, content_tag, keep_uploaded_images};
+use super::{BUILT_LABEL, BuildMode, DockerCli, build_all, content_tag};
+use crate::command::stack::keep::copy_image;
 
 const FILE: &str = "
 services:
@@ -282,21 +283,17 @@ async fn every_service_that_names_the_image_gets_its_one_build() {
 }
 
 #[tokio::test]
-async fn plan_keeps_the_uploaded_image_of_a_service_that_names_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let (builds, mut planned) = load_text(
-        folder.path(),
-        "services: {web: {build: .}, worker: {image: st-web}}",
-    );
-    let mut deployed = planned.clone();
-    let docker = fake_docker(folder.path(), 0);
-    build_all(&docker, &builds, &mut deployed, BuildMode::Local)
-        .await
-        .unwrap();
-    let running = deployed.iter().map(|spec| (spec.name.clone(), spec.clone()));
-    let kept = keep_uploaded_images(&builds, &mut planned, &running.collect());
-    assert_eq!(kept, ["st_web", "st_worker"]);
-    assert_eq!(planned, deployed);
+async fn a_kept_image_gives_the_spec_that_its_build_gave() {
+    let text = "services: {web: {build: ., image: r.example/app}}";
+    for mode in [BuildMode::Local, BuildMode::Push, BuildMode::Ship] {
+        let folder = tempfile::tempdir().unwrap();
+        let (builds, mut planned) = load_text(folder.path(), text);
+        let mut deployed = planned.clone();
+        let docker = fake_docker(folder.path(), 0);
+        build_all(&docker, &builds, &mut deployed, mode).await.unwrap();
+        copy_image(&deployed[0].template, &mut planned[0].template);
+        assert_eq!(planned, deployed);
+    }
 }
 
 #[tokio::test]

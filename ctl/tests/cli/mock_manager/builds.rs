@@ -1,0 +1,109 @@
+//! Tests of the commands that read a file with `build:`. None of them runs `docker build`.
+
+use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::stack::{IMAGE_LABEL, StackSpec};
+use shoal_proto::spec::container::PullPolicy;
+use tempfile::TempDir;
+
+use super::backup::assert_exit;
+use super::responses::service_detail;
+use super::*;
+
+const UNNAMED: &str = "api: {build: .}, worker: {image: shop-api}, db: {image: postgres}";
+const UPLOADED: &str = "shop-api:latest-0123456789ab";
+
+fn project(services: &str) -> TempDir {
+    let folder = tempfile::tempdir().expect("the directory is created");
+    let file = format!("name: shop\nservices: {{{services}}}");
+    std::fs::write(folder.path().join("compose.yaml"), file).expect("a file is written");
+    folder
+}
+
+/// Returns the service `shop_api`, which runs an upload of the image that its file named `written`.
+fn uploaded_service(written: &str) -> Vec<u8> {
+    let labelled = service_detail(|service: &mut Service| {
+        service.settings.labels = [(IMAGE_LABEL.to_owned(), written.to_owned())].into();
+    });
+    let mut detail = wire::ServiceDetail::decode(labelled.as_slice()).expect("the detail is valid");
+    let stored = detail.revision.take().expect("the detail has a revision");
+    let mut revision = Revision::try_from(stored).expect("the revision is valid");
+    let mut template = TaskTemplate::default();
+    UPLOADED.clone_into(&mut template.container.image);
+    template.container.pull = PullPolicy::Never;
+    revision.template = template.into();
+    detail.revision = Some(wire::Revision::from(&revision));
+    detail.encode_to_vec()
+}
+
+/// Runs a command in a project. With `written`, the stack has the service of [`uploaded_service`].
+async fn run_in(file: &str, args: &str, written: Option<&'static str>) -> (TempDir, Output) {
+    let (folder, child) = start_in(project(file), args, move |method| match (method, written) {
+        ("DeployStack", _) => Ok(deployed_network()),
+        ("GetStack", _) => Ok(stack(&[revision(2, 2)])),
+        ("ListServices", Some(_)) => Ok(services()),
+        ("GetService", Some(written)) => Ok(uploaded_service(written)),
+        _ => Ok(Vec::new()),
+    });
+    (folder, wait_for_exit(child).await)
+}
+
+fn last_deploy(folder: &TempDir) -> wire::DeployStackRequest {
+    let request = std::fs::read(folder.path().join("DeployStack")).expect("the stack was submitted");
+    wire::DeployStackRequest::decode(request.as_slice()).expect("the request is valid")
+}
+
+fn submitted_images(folder: &TempDir) -> Vec<String> {
+    let spec = last_deploy(folder).spec.expect("the request has a spec");
+    let services = StackSpec::try_from(spec).expect("the spec is valid").services;
+    Vec::from_iter(
+        services
+            .iter()
+            .map(|service| service.template.container.image_reference()),
+    )
+}
+
+#[tokio::test]
+async fn commands_without_a_build_keep_the_images_that_run() {
+    let all = [UPLOADED, "postgres", UPLOADED];
+    for (args, expected) in [
+        ("deploy --detach", &all[..]),
+        ("deploy --dry-run", &all[..]),
+        ("deploy --dry-run --build", &all[..]),
+        ("stack diff", &all[..]),
+        ("deploy --detach db", &all[1..2]),
+        ("deploy --detach worker", &all[2..]),
+    ] {
+        let (folder, output) = run_in(UNNAMED, &format!("{args} --pull never"), Some("shop-api")).await;
+        assert_exit(&output, 0, "");
+        assert_eq!(submitted_images(&folder), expected, "{args}");
+    }
+}
+
+#[tokio::test]
+async fn a_named_upload_is_kept_until_the_file_names_another_image() {
+    for (image, message, expected) in [
+        ("shop-api", "shop_api keeps the image", UPLOADED),
+        ("shop-api:2", "is ignored without --build", "shop-api:2"),
+    ] {
+        // Only a build would reject `privileged`.
+        let file = format!("api: {{image: '{image}', build: {{privileged: true}}}}");
+        let (folder, output) = run_in(&file, "deploy --detach --pull never", Some("shop-api")).await;
+        assert_exit(&output, 0, message);
+        assert_eq!(submitted_images(&folder), [expected]);
+    }
+}
+
+#[tokio::test]
+async fn a_service_that_was_never_built_needs_a_build_to_be_deployed() {
+    for (args, written, code, message) in [
+        ("deploy", None, USAGE, "deploy with --build"),
+        ("deploy", Some("nginx"), USAGE, "deploy with --build"),
+        ("deploy --dry-run", None, USAGE, "deploy with --build"),
+        ("deploy --dry-run --build", None, 0, "is not built for a plan"),
+        ("stack diff", None, 0, "is not built for a plan"),
+    ] {
+        let (folder, output) = run_in(UNNAMED, &format!("{args} --pull never"), written).await;
+        assert_exit(&output, code, message);
+        assert_eq!(folder.path().join("DeployStack").exists(), code == 0, "{args}");
+    }
+}
