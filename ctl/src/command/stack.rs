@@ -7,6 +7,7 @@ mod data;
 pub mod deploy;
 pub mod diff;
 pub mod files;
+mod grants;
 pub mod history;
 mod keep;
 mod leftovers;

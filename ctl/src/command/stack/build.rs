@@ -52,6 +52,11 @@ impl BuildMode {
     pub(super) const fn builds(self) -> bool {
         !matches!(self, Self::Skip | Self::Keep)
     }
+
+    /// Returns whether this mode uploads the result of `build` to the nodes.
+    pub(super) fn uploads(self, build: &ImageBuild) -> bool {
+        self == Self::Ship || (self == Self::Local && build.is_unnamed)
+    }
 }
 
 /// The result of one `build:` section.
@@ -180,7 +185,7 @@ struct ImageBuilder<'a> {
 impl<'a> ImageBuilder<'a> {
     async fn produce(&mut self, name: &'a str, mode: BuildMode) -> anyhow::Result<BuiltImage> {
         let run = self.run(name, &[]);
-        if mode == BuildMode::Ship || (mode == BuildMode::Local && run.build.is_unnamed) {
+        if mode.uploads(run.build) {
             return self.produce_upload(name).await;
         }
         let image = run.image;

@@ -1,7 +1,7 @@
 //! `shoal stack deploy`. A deploy has three phases:
 //!
-//! 1. Prepare: load and validate the Compose files, build images, and resolve tags to digests. Errors at this
-//!    stage leave the stack unchanged. `stack diff` and `stack pull` share this phase.
+//! 1. Prepare: load and validate the Compose files, resolve tags to digests, check the grants, and build images.
+//!    Errors at this stage leave the stack unchanged. `stack diff` and `stack pull` share this phase.
 //! 2. Apply: upload the secret and config data, and submit the whole stack as one transaction.
 //! 3. Wait: follow the services until the deploy converges, fails or is rolled back.
 //!
@@ -26,7 +26,7 @@ use shoal_compose::{ConvertedStack, LoadedStack};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{Service, ServiceSpec, TaskTemplate};
-use shoal_proto::object::stack::StackFailureAction;
+use shoal_proto::object::stack::{StackFailureAction, StackSpec};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_terminal::render::output::{Format, print_line, write_stdout};
 use shoal_terminal::wait::{Goal, WaitArgs, WaitSummary, success_label, suggest_stack_wait};
@@ -37,7 +37,7 @@ use super::data::{self, LocalData};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
-use super::{backups, keep, leftovers, outcome, replicas, ship, unset};
+use super::{backups, grants, keep, leftovers, outcome, replicas, ship, unset};
 use crate::command::images::{ImageResolver, ResolvePolicy};
 use crate::command::ingress::route;
 use crate::command::{failover, warn};
@@ -107,6 +107,8 @@ pub(super) struct PrepareOptions<'a> {
     pub(super) with_registry_auth: bool,
     /// Whether an unset variable may blank a running value.
     pub(super) allow_unset: bool,
+    /// The action that replaces the file's.
+    pub(super) on_failure: Option<StackFailureAction>,
 }
 
 /// A stack that is ready to submit, with the client and the stack's current services.
@@ -181,20 +183,17 @@ pub(super) async fn prepare(
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;
     }
-    // Build or keep the images that have `build:`, and pin the others to digests.
-    let services = &mut converted.spec.services;
-    let built = match options.build_mode.builds() {
-        true => build_images(&mut cluster, &loaded, services, options.build_mode).await?,
-        false => keep::keep_images(&loaded, services, &running, options)?,
-    };
-    let mut resolver = ImageResolver::new(&mut cluster, &credentials);
-    let unbuilt = services
-        .iter_mut()
-        .filter(|service| !built.contains(&service.name));
-    resolver.pin_all(unbuilt, &running, options.resolve).await?;
-    let accepted = resolver.accepted_credentials();
+    let accepted = settle_images(
+        &mut cluster,
+        (&loaded, options),
+        &mut converted,
+        &running,
+        &credentials,
+    )
+    .await?;
     data.add_image_volumes(&mut cluster, &credentials, (&loaded, options), &mut converted)
         .await?;
+    converted.spec.on_failure = options.on_failure.or(converted.spec.on_failure);
     let leftovers = match options.prune || options.select.is_partial() {
         true => Vec::new(),
         false => leftovers::check(&mut cluster, (&loaded, &converted.spec), &before).await?,
@@ -226,18 +225,48 @@ fn check_prune(loaded: &LoadedStack, options: &PrepareOptions<'_>) -> anyhow::Re
     Ok(())
 }
 
-/// Builds the images of the services with `build:`, and uploads those that no registry gets. Returns the names of the
-/// services whose image needs no lookup.
-async fn build_images(
+/// Builds or keeps the images that have `build:`, and pins the others to digests. The builds and uploads are slow, so they
+/// come last. Returns the credentials to store in the cluster.
+async fn settle_images(
     cluster: &mut ClusterClient,
-    loaded: &LoadedStack,
-    services: &mut [ServiceSpec],
-    mode: BuildMode,
-) -> anyhow::Result<Vec<String>> {
-    let docker = DockerCli::default();
-    let built = build_all(&docker, &loaded.builds, services, mode).await?;
-    ship::ship(cluster, &docker, services, &built, mode).await?;
-    Ok(built.into_keys().collect())
+    (loaded, options): (&LoadedStack, &PrepareOptions<'_>),
+    converted: &mut ConvertedStack,
+    running: &BTreeMap<String, ServiceSpec>,
+    credentials: &BTreeMap<String, RegistryCredential>,
+) -> anyhow::Result<Vec<RegistryCredential>> {
+    let (spec, mode) = (&mut converted.spec, options.build_mode);
+    let settled: Vec<String> = if mode.builds() {
+        let names = spec.services.iter().map(|service| service.name.clone());
+        names
+            .filter(|name| build_for(&loaded.builds, name).is_some())
+            .collect()
+    } else {
+        keep::keep_images(loaded, &mut spec.services, running, options)?
+    };
+    let mut resolver = ImageResolver::new(cluster, credentials);
+    let unsettled = spec
+        .services
+        .iter_mut()
+        .filter(|service| !settled.contains(&service.name));
+    resolver.pin_all(unsettled, running, options.resolve).await?;
+    let accepted = resolver.accepted_credentials();
+    if mode.builds() {
+        let unbuilt = StackSpec {
+            on_failure: options.on_failure.or(spec.on_failure),
+            ..spec.clone()
+        };
+        let request = DeployOptions {
+            prune: options.prune,
+            credentials: accepted.clone(),
+            external_volumes: converted.external_volumes.clone(),
+            ..DeployOptions::default()
+        };
+        grants::check(cluster, (loaded, mode), unbuilt, running, request).await?;
+        let docker = DockerCli::default();
+        let built = build_all(&docker, &loaded.builds, &mut spec.services, mode).await?;
+        ship::ship(cluster, &docker, &spec.services, &built, mode).await?;
+    }
+    Ok(accepted)
 }
 
 /// Warns if `COMPOSE_PROJECT_NAME` would create a second stack from files that are already deployed under
@@ -280,14 +309,12 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         },
         with_registry_auth: args.with_registry_auth,
         allow_unset: args.allow_unset,
+        on_failure: args.on_failure.map(|action| match action {
+            FailureActionArg::Pause => StackFailureAction::Pause,
+            FailureActionArg::Rollback => StackFailureAction::Rollback,
+        }),
     };
     let mut prepared = prepare(session, &options).await?;
-    let on_failure = args.on_failure.map(|action| match action {
-        FailureActionArg::Pause => StackFailureAction::Pause,
-        FailureActionArg::Rollback => StackFailureAction::Rollback,
-    });
-    let spec = &mut prepared.converted.spec;
-    spec.on_failure = on_failure.or(spec.on_failure);
     let deploy_options = DeployOptions {
         prune: args.prune,
         credentials: std::mem::take(&mut prepared.credentials),

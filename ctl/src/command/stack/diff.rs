@@ -74,6 +74,7 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
         build_mode: BuildMode::Skip,
         with_registry_auth: false,
         allow_unset: true,
+        on_failure: None,
     };
     let mut prepared = prepare(session, &options).await?;
     let options = DeployOptions {

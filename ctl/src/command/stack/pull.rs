@@ -43,6 +43,7 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
             build_mode: BuildMode::Skip,
             with_registry_auth: args.with_registry_auth,
             allow_unset: true,
+            on_failure: None,
         };
         let prepared = prepare(session, &options).await?;
         let spec = Some(prepared.converted.spec);

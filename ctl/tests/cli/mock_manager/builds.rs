@@ -9,6 +9,7 @@ use super::backup::assert_exit;
 use super::responses::service_detail;
 use super::*;
 
+const DENIED: i32 = 9;
 const UNNAMED: &str = "api: {build: .}, worker: {image: shop-api}, db: {image: postgres}";
 const UPLOADED: &str = "shop-api:latest-0123456789ab";
 
@@ -106,4 +107,22 @@ async fn a_service_that_was_never_built_needs_a_build_to_be_deployed() {
         assert_exit(&output, code, message);
         assert_eq!(folder.path().join("DeployStack").exists(), code == 0, "{args}");
     }
+}
+
+#[tokio::test]
+async fn a_missing_grant_is_found_before_the_first_build() {
+    let (folder, child) = start_in(
+        project("api: {build: ./missing}"),
+        "deploy --build --on-failure rollback",
+        |method| match method {
+            "DeployStack" => Err(Status::permission_denied("shop_api needs a grant")),
+            _ => Ok(Vec::new()),
+        },
+    );
+    let text = assert_exit(&wait_for_exit(child).await, DENIED, "shop_api needs a grant");
+    assert!(!text.contains("building"), "{text}");
+    let request = last_deploy(&folder);
+    assert!(request.dry_run);
+    // The rights for an automatic rollback are checked too.
+    assert!(request.spec.is_some_and(|spec| spec.on_failure.is_some()));
 }
