@@ -61,6 +61,15 @@ pub struct ImageBuild {
 }
 
 impl ImageBuild {
+    fn has_inputs_of(&self, other: &Self) -> bool {
+        self.context == other.context
+            && self.inline_dockerfile == other.inline_dockerfile
+            && self.options == other.options
+            && self.environment == other.environment
+            && self.platforms == other.platforms
+            && self.base_services == other.base_services
+    }
+
     /// Returns whether the build's result gets the name `image`.
     fn produces(&self, image: &str) -> bool {
         let tags = self
@@ -70,6 +79,18 @@ impl ImageBuild {
         tags.chain(self.image.as_deref())
             .any(|own| to_familiar(own) == to_familiar(image))
     }
+}
+
+/// Returns the name of the build to run in place of `name`. Active services without `image:` whose `build:` sections are
+/// equal share the first one, so that its image is uploaded once.
+pub fn shared_build<'b>(builds: &'b BTreeMap<String, ImageBuild>, name: &'b str) -> &'b str {
+    let Some(own) = builds.get(name).filter(|own| own.is_unnamed) else {
+        return name;
+    };
+    let first = builds
+        .iter()
+        .find(|(_, other)| other.is_unnamed && !other.users.is_empty() && other.has_inputs_of(own));
+    first.map_or(name, |(first, _)| first.as_str())
 }
 
 /// Returns the build whose image `service` runs, with the name of the service that declares it.

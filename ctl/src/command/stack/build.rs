@@ -163,6 +163,7 @@ pub(super) async fn build_all(
     };
     let (mut by_build, mut by_service) = (BTreeMap::new(), BTreeMap::new());
     for (service, name, _) in users {
+        let name = build::shared_build(builds, name);
         let built: &BuiltImage = match by_build.entry(name) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(builder.produce(name, mode).await?),

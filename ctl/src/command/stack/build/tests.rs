@@ -283,6 +283,34 @@ async fn every_service_that_names_the_image_gets_its_one_build() {
 }
 
 #[tokio::test]
+async fn equal_builds_without_an_image_name_give_one_upload() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = "
+services:
+  api: {build: {args: [ROLE=api]}}
+  debug: {build: {args: [ROLE=app]}, profiles: [never]}
+  web: {build: {args: [ROLE=app]}}
+  worker: {build: {args: [ROLE=app]}}
+";
+    let (builds, unbuilt) = load_text(folder.path(), text);
+    let docker = fake_docker(folder.path(), 0);
+    let mut all = unbuilt.clone();
+    let built = build_all(&docker, &builds, &mut all, BuildMode::Local)
+        .await
+        .unwrap();
+    assert_eq!(calls_of(folder.path(), "build").len(), 2);
+    assert!(built["st_web"].image.starts_with("st-web:"));
+    assert_eq!(built["st_worker"].image, built["st_web"].image);
+
+    // `shoal deploy --build worker`
+    let mut only = unbuilt[2..].to_vec();
+    build_all(&docker, &builds, &mut only, BuildMode::Local)
+        .await
+        .unwrap();
+    assert_eq!(only, all[2..]);
+}
+
+#[tokio::test]
 async fn a_kept_image_gives_the_spec_that_its_build_gave() {
     let text = "services: {web: {build: ., image: r.example/app}}";
     for mode in [BuildMode::Local, BuildMode::Push, BuildMode::Ship] {
