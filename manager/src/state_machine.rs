@@ -261,6 +261,7 @@ mod tests {
                 restores: None,
                 on_failure: Default::default(),
                 outcome: None,
+                commit: None,
             });
             let mut transaction = Transaction::new();
             transaction.put(stack);

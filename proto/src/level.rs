@@ -260,6 +260,7 @@ pub const ADDITIONS: &[Addition] = &[
         "skipped_templates",
         "the versions that never worked",
     ),
+    added(5, "StackRevision", "commit", "the Git commit of a deploy"),
     added(5, "Slot", "crash_records", "the crashes of a template"),
     added(5, "Slot", "failed_starts", "the failed starts of a slot"),
     added(5, "DockerApi", "Limited", "`docker_api: limited`"),

@@ -74,6 +74,7 @@ impl World {
             spec: &spec,
             prune: Prune::Services,
             caller,
+            commit: None,
         };
         self.submit_stack_request("stack deploy", |plan| Ok(deploy(plan, &request)?.transaction));
         for _ in 0..SETTLE_MS / 5_000 {

@@ -71,6 +71,7 @@ impl World {
                     spec: &self.random_stack_spec(),
                     prune: Prune::Services,
                     caller,
+                    commit: None,
                 };
                 self.submit_stack_request("stack deploy", |plan| Ok(deploy(plan, &request)?.transaction));
             }

@@ -160,6 +160,8 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
         "CreatedAt": time(revision.created_at),
         "By": revision.deployed_by,
         "Restores": revision.restores,
+        "Commit": revision.commit.as_ref().map(|commit| &commit.id),
+        "Dirty": revision.commit.as_ref().map(|commit| commit.is_dirty),
         "OnFailure": match revision.on_failure {
             StackFailureAction::Pause => "pause",
             StackFailureAction::Rollback => "rollback",

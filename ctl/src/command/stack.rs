@@ -2,6 +2,7 @@
 
 mod backups;
 mod build;
+mod commit;
 pub mod config;
 mod data;
 pub mod deploy;

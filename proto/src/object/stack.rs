@@ -212,6 +212,29 @@ pub struct StackRevision {
     /// that predate this field.
     #[serde(default)]
     pub outcome: Option<DeployOutcome>,
+    /// The commit of the deployed code, as the client reported it. A rollback has that of the restored revision.
+    #[serde(default)]
+    pub commit: Option<GitCommit>,
+}
+
+/// The state of a Git working tree.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GitCommit {
+    /// The full hash.
+    pub id: String,
+    /// Whether the tree had changed or untracked files.
+    pub is_dirty: bool,
+}
+
+/// Returns whether `text` is the full SHA-1 or SHA-256 hash of a Git commit.
+pub fn is_commit_id(text: &str) -> bool {
+    matches!(text.len(), 40 | 64) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+impl fmt::Display for GitCommit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.12}{}", self.id, if self.is_dirty { "-dirty" } else { "" })
+    }
 }
 
 impl fmt::Display for DeployState {

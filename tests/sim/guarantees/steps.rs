@@ -244,6 +244,7 @@ impl Trial<'_> {
             spec: &spec,
             prune: Prune::Nothing,
             caller: caller(&cause),
+            commit: None,
         };
         self.request(|plan| Ok(deploy(plan, &request).map_err(|error| error.message)?.transaction))
     }

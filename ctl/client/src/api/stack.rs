@@ -3,8 +3,8 @@
 pub(super) mod types;
 
 use futures::{Stream, StreamExt as _};
-use shoal_proto::object::stack::{Stack, StackSpec};
-use shoal_proto::wire;
+use shoal_proto::object::stack::{GitCommit, Stack, StackSpec};
+use shoal_proto::{level, wire};
 
 use self::types::{DeployResult, StackRevisionDetail, decode_deploy_result, revision_detail};
 use super::service::RollbackOptions;
@@ -28,6 +28,8 @@ pub struct DeployOptions {
     pub external_volumes: Vec<String>,
     /// The nodes with the data of new services.
     pub volume_pins: Vec<wire::VolumePin>,
+    /// The commit to record in the stack's history. It is left out until the cluster's upgrade is finished.
+    pub commit: Option<GitCommit>,
 }
 
 /// Whether a stack's services are stopped or started.
@@ -49,7 +51,9 @@ impl ClusterClient {
         options: DeployOptions,
     ) -> anyhow::Result<DeployResult> {
         let mut spec = spec.clone();
-        spec.limit_to_level(self.level().await?);
+        let cluster_level = self.level().await?;
+        spec.limit_to_level(cluster_level);
+        let commit = options.commit.filter(|_| cluster_level >= level::FIFTH);
         let request = wire::DeployStackRequest {
             request_id: request_id(),
             spec: Some((&spec).into()),
@@ -59,6 +63,7 @@ impl ClusterClient {
             if_revision: options.if_revision,
             external_volumes: options.external_volumes,
             volume_pins: options.volume_pins,
+            commit: commit.as_ref().map(wire::GitCommit::from),
         };
         decode_deploy_result(self.call(request, async |c, r| c.deploy_stack(r).await).await?)
     }

@@ -104,6 +104,7 @@ fn detail(number: u64, services: Vec<ServiceSpec>) -> StackRevisionDetail {
             restores: None,
             on_failure: Default::default(),
             outcome: None,
+            commit: None,
         },
         services,
         pruned_services: Vec::new(),

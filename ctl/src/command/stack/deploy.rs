@@ -26,7 +26,7 @@ use shoal_compose::{ConvertedStack, LoadedStack};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{Service, ServiceSpec, TaskTemplate};
-use shoal_proto::object::stack::{StackFailureAction, StackSpec};
+use shoal_proto::object::stack::{GitCommit, StackFailureAction, StackSpec};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_terminal::render::output::{Format, print_line, write_stdout};
 use shoal_terminal::wait::{Goal, WaitArgs, WaitSummary, success_label, suggest_stack_wait};
@@ -37,7 +37,7 @@ use super::data::{self, LocalData};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
-use super::{backups, grants, keep, leftovers, outcome, replicas, ship, unset};
+use super::{backups, commit, grants, keep, leftovers, outcome, replicas, ship, unset};
 use crate::command::images::{ImageResolver, ResolvePolicy};
 use crate::command::ingress::route;
 use crate::command::{failover, warn};
@@ -118,6 +118,8 @@ pub(super) struct PreparedStack {
     pub(super) converted: ConvertedStack,
     pub(super) credentials: Vec<RegistryCredential>,
     pub(super) data: LocalData,
+    /// The commit for the stack's history.
+    commit: Option<GitCommit>,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
     /// The specs of those that the deploy has or takes an image from, by name.
@@ -183,7 +185,7 @@ pub(super) async fn prepare(
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;
     }
-    let accepted = settle_images(
+    let (accepted, commit) = settle_images(
         &mut cluster,
         (&loaded, options),
         &mut converted,
@@ -205,6 +207,7 @@ pub(super) async fn prepare(
         converted,
         credentials: accepted,
         data,
+        commit,
         before,
         running,
         leftovers,
@@ -226,14 +229,14 @@ fn check_prune(loaded: &LoadedStack, options: &PrepareOptions<'_>) -> anyhow::Re
 }
 
 /// Builds or keeps the images that have `build:`, and pins the others to digests. The builds and uploads are slow, so they
-/// come last. Returns the credentials to store in the cluster.
+/// come last. Returns the credentials to store in the cluster, and the commit of the code.
 async fn settle_images(
     cluster: &mut ClusterClient,
     (loaded, options): (&LoadedStack, &PrepareOptions<'_>),
     converted: &mut ConvertedStack,
     running: &BTreeMap<String, ServiceSpec>,
     credentials: &BTreeMap<String, RegistryCredential>,
-) -> anyhow::Result<Vec<RegistryCredential>> {
+) -> anyhow::Result<(Vec<RegistryCredential>, Option<GitCommit>)> {
     let (spec, mode) = (&mut converted.spec, options.build_mode);
     let settled: Vec<String> = if mode.builds() {
         let names = spec.services.iter().map(|service| service.name.clone());
@@ -243,6 +246,8 @@ async fn settle_images(
     } else {
         keep::keep_images(loaded, &mut spec.services, running, options)?
     };
+    let kept: &[String] = if mode.builds() { &[] } else { settled.as_slice() };
+    let commit = commit::of_deploy(cluster, loaded, (spec.services.as_slice(), kept), running).await?;
     let mut resolver = ImageResolver::new(cluster, credentials);
     let unsettled = spec
         .services
@@ -266,7 +271,7 @@ async fn settle_images(
         let built = build_all(&docker, &loaded.builds, &mut spec.services, mode).await?;
         ship::ship(cluster, &docker, &spec.services, &built, mode).await?;
     }
-    Ok(accepted)
+    Ok((accepted, commit))
 }
 
 /// Warns if `COMPOSE_PROJECT_NAME` would create a second stack from files that are already deployed under
@@ -322,6 +327,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         if_revision: args.if_revision,
         external_volumes: prepared.converted.external_volumes.clone(),
         volume_pins: Vec::new(),
+        commit: prepared.commit.take(),
     };
     if args.dry_run {
         data::preview(&mut prepared, &deploy_options).await?;

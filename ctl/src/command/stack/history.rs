@@ -92,6 +92,8 @@ async fn read_history(cluster: &mut ClusterClient, name: &str) -> anyhow::Result
             "By": revision.deployed_by,
             "Services": revision.services.len(),
             "Restores": revision.restores,
+            "Commit": revision.commit.as_ref().map(|commit| &commit.id),
+            "Dirty": revision.commit.as_ref().map(|commit| commit.is_dirty),
             "Current": is_newest,
             "Running": running == Some(revision.number),
             "Status": status,
@@ -111,14 +113,20 @@ async fn read_history(cluster: &mut ClusterClient, name: &str) -> anyhow::Result
                     false => status,
                 },
                 failure,
+                revision
+                    .commit
+                    .as_ref()
+                    .map(ToString::to_string)
+                    .unwrap_or_default(),
             ],
             data,
         });
     }
     let headers = [
-        "REVISION", "CREATED", "BY", "SERVICES", "ACTION", "CURRENT", "STATUS", "FAILURE",
+        "REVISION", "CREATED", "BY", "SERVICES", "ACTION", "CURRENT", "STATUS", "FAILURE", "COMMIT",
     ];
-    Ok(Listing::new(&headers, items).optional(&["SERVICES", "ACTION", "BY", "CREATED"]))
+    let listing = Listing::new(&headers, items).optional(&["SERVICES", "ACTION", "BY", "CREATED"]);
+    Ok(listing.last_column_if(stack.revisions.iter().any(|revision| revision.commit.is_some())))
 }
 
 pub(super) async fn inspect(session: &Session, args: StackInspectArgs) -> anyhow::Result<Exit> {

@@ -341,6 +341,7 @@ mod tests {
             restores: None,
             on_failure: Default::default(),
             outcome: None,
+            commit: None,
         };
         Stack {
             id: StackId::new(Timestamp::ZERO, 1),

@@ -1,7 +1,7 @@
 //! Tests of the commands that read a file with `build:`. None of them runs `docker build`.
 
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
-use shoal_proto::object::stack::{IMAGE_LABEL, StackSpec};
+use shoal_proto::object::stack::{GitCommit, IMAGE_LABEL, StackSpec};
 use shoal_proto::spec::container::PullPolicy;
 use tempfile::TempDir;
 
@@ -9,6 +9,7 @@ use super::backup::assert_exit;
 use super::responses::service_detail;
 use super::*;
 
+const COMMIT: &str = "c0ffee0123456789c0ffee0123456789c0ffee01";
 const DENIED: i32 = 9;
 const UNNAMED: &str = "api: {build: .}, worker: {image: shop-api}, db: {image: postgres}";
 const UPLOADED: &str = "shop-api:latest-0123456789ab";
@@ -36,11 +37,38 @@ fn uploaded_service(written: &str) -> Vec<u8> {
     detail.encode_to_vec()
 }
 
+/// Returns the stack's only revision, which was deployed from a dirty tree at [`COMMIT`].
+fn committed() -> StackRevision {
+    StackRevision {
+        commit: Some(GitCommit {
+            id: COMMIT.to_owned(),
+            is_dirty: true,
+        }),
+        ..revision(2, 2)
+    }
+}
+
+fn current_level() -> Vec<u8> {
+    let status = wire::ClusterStatus {
+        level: shoal_proto::level::CURRENT.into(),
+        ..wire::ClusterStatus::default()
+    };
+    status.encode_to_vec()
+}
+
 /// Runs a command in a project. With `written`, the stack has the service of [`uploaded_service`].
 async fn run_in(file: &str, args: &str, written: Option<&'static str>) -> (TempDir, Output) {
     let (folder, child) = start_in(project(file), args, move |method| match (method, written) {
         ("DeployStack", _) => Ok(deployed_network()),
-        ("GetStack", _) => Ok(stack(&[revision(2, 2)])),
+        ("GetClusterStatus", _) => Ok(current_level()),
+        ("GetStack", _) => Ok(stack(&[committed()])),
+        ("GetStackRevision", _) => {
+            let detail = wire::StackRevisionDetail {
+                revision: Some((&committed()).into()),
+                ..wire::StackRevisionDetail::default()
+            };
+            Ok(detail.encode_to_vec())
+        }
         ("ListServices", Some(_)) => Ok(services()),
         ("GetService", Some(written)) => Ok(uploaded_service(written)),
         _ => Ok(Vec::new()),
@@ -125,4 +153,16 @@ async fn a_missing_grant_is_found_before_the_first_build() {
     assert!(request.dry_run);
     // The rights for an automatic rollback are checked too.
     assert!(request.spec.is_some_and(|spec| spec.on_failure.is_some()));
+}
+
+#[tokio::test]
+async fn a_deploy_that_releases_no_build_keeps_the_commit() {
+    for args in ["deploy --detach --pull never", "deploy --detach --pull never db"] {
+        let (folder, output) = run_in(UNNAMED, args, Some("shop-api")).await;
+        assert_exit(&output, 0, "");
+        let commit = last_deploy(&folder).commit.expect("the request has a commit");
+        assert_eq!((commit.id.as_str(), commit.dirty), (COMMIT, true));
+    }
+    let (_folder, output) = run_in(UNNAMED, "stack history shop", Some("shop-api")).await;
+    assert_exit(&output, 0, "c0ffee012345-dirty");
 }

@@ -44,6 +44,7 @@ pub(super) fn revision(number: u64, service_revision: u128) -> StackRevision {
         restores: None,
         on_failure: Default::default(),
         outcome: None,
+        commit: None,
     }
 }
 

@@ -78,6 +78,7 @@ fn abridge(object: Object) -> Object {
         names: BTreeMap::new(),
         deployed_by: newest.deployed_by.clone(),
         outcome: newest.outcome.clone(),
+        commit: newest.commit.clone(),
         ..*newest
     });
     Object::from(Stack {

@@ -84,6 +84,7 @@ impl ScheduledJob {
                 cause: &Cause::default(),
                 mode: RequestMode::Apply,
             },
+            commit: None,
         };
         let mut plan = PlanContext {
             state: &world.state,

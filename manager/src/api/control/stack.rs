@@ -26,8 +26,8 @@ use shoal_core::ops::{ChangeKind, PlanContext};
 use shoal_core::simulate::validate_capacity;
 use shoal_core::state::{ObjectKey, State, WriteResult};
 use shoal_proto::object::service::ServiceSpec;
-use shoal_proto::object::stack::{Stack, StackSpec};
-use shoal_proto::wire;
+use shoal_proto::object::stack::{GitCommit, Stack, StackSpec};
+use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
 use super::network::check_mtu;
@@ -90,14 +90,12 @@ pub(super) async fn deploy(
         permissions.check_stack(&spec.name)
     })?;
     let writer = context.writer();
+    let commit = commit_to_record(&state, request.commit)?;
     let command = DeployRequest {
         spec: &spec,
-        prune: if request.prune {
-            Prune::Services
-        } else {
-            Prune::Nothing
-        },
+        prune: prune_scope(request.prune),
         caller: stack_caller(&context, &writer, request.dry_run),
+        commit: commit.as_ref(),
     };
     let conflicts = check_against_nodes(api, &state, &spec, request.dry_run).await?;
     let volumes = search::before_write(
@@ -148,6 +146,17 @@ pub(super) async fn deploy(
         placement::add_predictions(api, state, transaction, response.get_mut()).await?;
     }
     Ok(response)
+}
+
+const fn prune_scope(prune: bool) -> Prune {
+    if prune { Prune::Services } else { Prune::Nothing }
+}
+
+/// Validates the commit of a deploy. A cluster that cannot store it yet deploys without it.
+fn commit_to_record(state: &State, commit: Option<wire::GitCommit>) -> Result<Option<GitCommit>, Status> {
+    let commit = commit.map(GitCommit::try_from).transpose();
+    let commit = commit.map_err(|error| error.within("commit"))?;
+    Ok(commit.filter(|_| state.level() >= level::FIFTH))
 }
 
 /// Checks the MTU of new networks, and returns warnings about ports and network names that a node already uses.

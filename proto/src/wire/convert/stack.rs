@@ -8,13 +8,13 @@
 
 use std::collections::BTreeMap;
 
-use super::checks::{Checked, valid_name};
+use super::checks::{Checked, ensure, valid_name};
 use super::field::Convert;
 use super::{FieldContext as _, InvalidField};
 use crate::id::ServiceId;
 use crate::limits::{NAME_MAX, SERVICE_NAME_MAX};
 use crate::object::reason::Reason;
-use crate::object::stack::{DeployOutcome, Stack, StackRevision, StackSpec};
+use crate::object::stack::{DeployOutcome, GitCommit, Stack, StackRevision, StackSpec, is_commit_id};
 use crate::wire;
 
 messages! {
@@ -26,9 +26,17 @@ messages! {
         deployed_by as by,
         services, settings,
         names where service_names,
-        restores, on_failure, outcome,
+        restores, on_failure, outcome, commit,
     };
+    GitCommit = GitCommit { id where commit_id, is_dirty as dirty };
     DeployOutcome = Outcome { failure as service & reason, state, since as since_ms };
+}
+
+fn commit_id(id: &str) -> Checked {
+    ensure(
+        is_commit_id(id),
+        || "is not a commit: expected 40 or 64 hexadecimal digits",
+    )
 }
 
 fn service_names(names: &BTreeMap<String, String>) -> Checked {

@@ -100,6 +100,7 @@ impl Site<'_> {
                 spec: &spec,
                 prune: Prune::Nothing,
                 caller: caller(&cause),
+                commit: None,
             };
             let mut transaction = deploy(plan, &request)?.transaction;
             for node in found {

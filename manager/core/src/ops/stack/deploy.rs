@@ -14,7 +14,9 @@ use std::sync::Arc;
 use shoal_proto::id::{ConfigId, SecretId, ServiceId, StackId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec};
-use shoal_proto::object::stack::{ContentSpec, Stack, StackFailureAction, StackRevision, StackSpec};
+use shoal_proto::object::stack::{
+    ContentSpec, GitCommit, Stack, StackFailureAction, StackRevision, StackSpec,
+};
 use shoal_proto::object::update::FailureAction;
 
 use super::planner::{RequestMode, StackCaller, StackPlan, StackPlanner, plan_services};
@@ -39,6 +41,8 @@ pub struct DeployRequest<'a> {
     pub prune: Prune,
     /// The caller and the response mode.
     pub caller: StackCaller<'a>,
+    /// The commit to record, if the deployment creates a revision.
+    pub commit: Option<&'a GitCommit>,
 }
 
 /// The objects to remove when they are no longer in the file.
@@ -107,6 +111,7 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
             .on_failure
             .unwrap_or_else(|| default_failure_action(&planner)),
         outcome: Some(history::initial_outcome(plan.now)),
+        commit: request.commit.cloned(),
     };
     for orphan in orphaned_revisions {
         planner.transaction.delete(orphan);

@@ -81,7 +81,15 @@ impl StackFixture {
         mode: RequestMode,
     ) -> Result<StackPlan, PlanError> {
         self.planned(mode, |plan, caller| {
-            deploy(plan, &DeployRequest { spec, prune, caller })
+            deploy(
+                plan,
+                &DeployRequest {
+                    spec,
+                    prune,
+                    caller,
+                    commit: None,
+                },
+            )
         })
     }
 

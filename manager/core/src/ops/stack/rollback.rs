@@ -126,13 +126,12 @@ pub fn rollback(
         // A failed rollback must not trigger another rollback.
         on_failure: StackFailureAction::Pause,
         outcome: Some(history::initial_outcome(plan.now)),
+        commit: target.commit.clone(),
     };
     let mut updated_stack = Stack::clone(stack);
     progress::finalize_newest(&mut updated_stack, plan.state, plan.now);
-    let previous = updated_stack
-        .revisions
-        .last_mut()
-        .and_then(|last| last.outcome.as_mut());
+    let last = updated_stack.revisions.last_mut();
+    let previous = last.and_then(|last| last.outcome.as_mut());
     if let Some(previous) = previous.filter(|previous| previous.state == DeployState::RollingBack) {
         previous.state = DeployState::RolledBack;
         previous.since = plan.now;

@@ -176,6 +176,7 @@ fn stack(fixture: &mut Fixture, deployed: &[TestService]) -> Stack {
         restores: None,
         on_failure: Default::default(),
         outcome: None,
+        commit: None,
     };
     Stack {
         id: fixture.ids.stack(fixture.now),

@@ -150,6 +150,7 @@ impl CallSequence {
                         spec: &file,
                         prune,
                         caller,
+                        commit: None,
                     },
                 ),
             };

@@ -36,6 +36,7 @@ fn deployment(fixture: &Fixture, services: &[TestService]) -> StackRevision {
         restores: None,
         on_failure: Default::default(),
         outcome: None,
+        commit: None,
     }
 }
 

@@ -8,12 +8,13 @@
 
 use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec};
-use shoal_proto::object::stack::{DeployState, StackSpec};
+use shoal_proto::object::stack::{DeployState, GitCommit, StackSpec};
 use shoal_proto::object::update::RolloutDirection;
 
 use crate::ops::ErrorKind;
 use crate::ops::service::revise::RollbackScope;
-use crate::ops::stack::deploy::Prune;
+use crate::ops::stack::RequestMode;
+use crate::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use crate::ops::stack::fixture::{
     StackFixture, describe_change, fixture_with_shop, image, replicas, service,
 };
@@ -32,6 +33,36 @@ fn fixture_with_two_revisions() -> (StackFixture, StackSpec, StackSpec) {
 fn rollback_error(fixture: &mut StackFixture, to: u64) -> (ErrorKind, String) {
     let error = fixture.rollback(to, RollbackScope::Template).unwrap_err();
     (error.kind, error.message)
+}
+
+#[test]
+fn a_deploy_records_its_commit_and_a_rollback_restores_the_earlier_one() {
+    let (mut fixture, mut spec) = fixture_with_shop();
+    let commits = ["a", "b"].map(|digit| GitCommit {
+        id: digit.repeat(40),
+        is_dirty: digit == "b",
+    });
+    for commit in &commits {
+        spec.services[0].template.container.image = format!("nginx:{commit}");
+        let planned = fixture.planned(RequestMode::Apply, |plan, caller| {
+            let request = DeployRequest {
+                spec: &spec,
+                prune: Prune::Nothing,
+                caller,
+                commit: Some(commit),
+            };
+            deploy(plan, &request)
+        });
+        fixture.commit(planned.unwrap());
+    }
+    fixture.rollback(2, RollbackScope::Template).unwrap();
+    let recorded = fixture
+        .stack()
+        .revisions
+        .iter()
+        .map(|revision| revision.commit.as_ref());
+    let [a, b] = commits.each_ref().map(Some);
+    assert_eq!(Vec::from_iter(recorded), [None, a, b, a]);
 }
 
 #[test]

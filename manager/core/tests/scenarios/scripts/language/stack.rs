@@ -27,7 +27,17 @@ impl Scenario {
             ..StackSpec::default()
         };
         let prune = Prune::Services;
-        self.change_stack(|plan, caller| deploy(plan, &DeployRequest { spec, prune, caller }));
+        self.change_stack(|plan, caller| {
+            deploy(
+                plan,
+                &DeployRequest {
+                    spec,
+                    prune,
+                    caller,
+                    commit: None,
+                },
+            )
+        });
     }
 
     /// Handles `stack-rollback shop 1`, which may end with `settings` or `jobs`.
