@@ -21,6 +21,7 @@ shoal_tests::scenarios!(
         spare_is_pulled_if_its_only_source_is_corrupt,
         update_fetches_its_image_ahead_and_a_single_replica_gets_a_spare,
         build_without_an_image_name_is_uploaded_once_and_pruned,
+        production_takes_the_upload_that_staging_runs_on_another_node,
     ]
 );
 
@@ -253,4 +254,35 @@ fn build_without_an_image_name_is_uploaded_once_and_pruned(cluster: &Cluster) ->
     cluster.ok("stack rm built")?;
     // The machine that built the image keeps it.
     wait_for_holders(cluster, "built-web", 1)
+}
+
+fn production_takes_the_upload_that_staging_runs_on_another_node(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    host.sh("mkdir staged && printf 'FROM shoal/idle:1\\nENV STAGED=1\\n' >staged/Dockerfile")?;
+    let deploy = "{placement: {constraints: ['node.hostname==${NODE}']}, update_config: {monitor: 1s}}";
+    host.put(
+        "/root/staged/compose.yaml",
+        format!("services:\n  web: {{build: ., deploy: {deploy}}}\n"),
+    )?;
+    add_operator(cluster, "sam", "--role deployer --stack staging")?;
+    let stage = || {
+        run_as(
+            cluster,
+            "sam",
+            "cd staged && NODE=h2 shoal deploy -p staging --build",
+        )
+    };
+    assert_exit(&stage()?, 0, &[]);
+    let release = |flags: &str| {
+        let command = format!("cd /root/staged && NODE=h4 shoal deploy -p production {flags}");
+        host.exec_with_timeout(TIMEOUT, &command)
+    };
+    assert_exit(&release("--images-from staging")?, 0, &[]);
+    let tasks = cluster.wait_running("production_web", 1, TIMEOUT)?;
+    assert!(has_image(cluster.bed.host(4), "staging-web"));
+    assert_exit(&release("")?, 0, &["keeps the image staging-web:"]);
+    assert_eq!(cluster.running("production_web"), tasks);
+    // The unchanged build has the tag that production now uses.
+    assert_exit(&stage()?, 0, &[]);
+    cluster.ok("stack rm staging production").map(drop)
 }

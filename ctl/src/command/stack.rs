@@ -10,6 +10,7 @@ pub mod diff;
 pub mod files;
 mod grants;
 pub mod history;
+mod images_from;
 mod keep;
 mod leftovers;
 mod locations;
@@ -49,7 +50,7 @@ pub enum StackCommand {
     /// Deploy a stack from Compose files and wait for the result
     #[command(
         visible_alias = "up",
-        after_help = "Example:\n  shoal stack deploy -c compose.yaml shop"
+        after_help = "Examples:\n  shoal stack deploy -c compose.yaml shop\n  shoal stack deploy --images-from staging -c compose.yaml shop"
     )]
     Deploy(Box<deploy::StackDeployArgs>),
     /// Wait for the latest deploy of a stack, and exit with its exit code

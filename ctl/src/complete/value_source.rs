@@ -130,7 +130,7 @@ fn for_stack_arg(verb: &str, id: &str, stack: Option<&str>) -> ValueSource {
     match (id, stack) {
         ("only", _) => names_of(services()),
         ("scale", _) => ValueSource::Names(NameSet::ScaleSpecs(services())),
-        ("stack" | "stacks", _) => names_of(NameQuery::Stacks),
+        ("stack" | "stacks" | "images_from", _) => names_of(NameQuery::Stacks),
         ("services", Some(_)) if verb != "services" => names_of(services()),
         _ => ValueSource::None,
     }

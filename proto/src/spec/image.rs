@@ -11,6 +11,8 @@ use super::container::{ContainerSpec, PullPolicy, without_tag};
 
 /// Length of the part of the image id that a deploy appends to the tag of an uploaded image.
 pub const UPLOAD_ID_CHARS: usize = 12;
+/// The container label with the name of the stack from which `stack deploy --images-from` took the image.
+pub const IMAGE_SOURCE_LABEL: &str = "io.shoal.image-from";
 const COPY_TAG_PREFIX: &str = "shoal-sha256-";
 
 impl ContainerSpec {

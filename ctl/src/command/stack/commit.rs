@@ -25,7 +25,8 @@ const STATUS_BYTES_MAX: u64 = 16 * 1024;
 pub(super) async fn of_deploy(
     cluster: &mut ClusterClient,
     loaded: &LoadedStack,
-    (services, kept): (&[ServiceSpec], &[String]),
+    services: &[ServiceSpec],
+    kept: &[String],
     running: &BTreeMap<String, ServiceSpec>,
 ) -> anyhow::Result<Option<GitCommit>> {
     let has_builds = loaded.builds.values().any(|build| !build.users.is_empty());

@@ -37,7 +37,7 @@ use super::data::{self, LocalData};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
-use super::{backups, commit, grants, keep, leftovers, outcome, replicas, ship, unset};
+use super::{backups, commit, grants, images_from, keep, leftovers, outcome, replicas, ship, unset};
 use crate::command::images::{ImageResolver, ResolvePolicy};
 use crate::command::ingress::route;
 use crate::command::{failover, warn};
@@ -58,6 +58,9 @@ pub struct StackDeployArgs {
     /// it; no registry is needed
     #[arg(long, requires = "build", conflicts_with = "push")]
     ship: bool,
+    /// Run the exact images that the services of the same names run in this stack, without a build
+    #[arg(long, value_name = "STACK", conflicts_with = "build")]
+    images_from: Option<String>,
     /// When to resolve image tags to digests; with never, nodes pull missing images by tag. Defaults to the
     /// cluster's --resolve-images
     #[arg(long, visible_alias = "pull", value_name = "WHEN")]
@@ -104,6 +107,8 @@ pub(super) struct PrepareOptions<'a> {
     pub(super) prune: bool,
     pub(super) resolve: Option<ResolvePolicy>,
     pub(super) build_mode: BuildMode,
+    /// The stack whose images the services take.
+    pub(super) images_from: Option<&'a str>,
     pub(super) with_registry_auth: bool,
     /// Whether an unset variable may blank a running value.
     pub(super) allow_unset: bool,
@@ -228,8 +233,8 @@ fn check_prune(loaded: &LoadedStack, options: &PrepareOptions<'_>) -> anyhow::Re
     Ok(())
 }
 
-/// Builds or keeps the images that have `build:`, and pins the others to digests. The builds and uploads are slow, so they
-/// come last. Returns the credentials to store in the cluster, and the commit of the code.
+/// Builds, keeps or takes the images that have `build:`, and pins the others to digests. The builds and uploads are slow,
+/// so they come last. Returns the credentials to store in the cluster, and the commit of the code.
 async fn settle_images(
     cluster: &mut ClusterClient,
     (loaded, options): (&LoadedStack, &PrepareOptions<'_>),
@@ -238,16 +243,21 @@ async fn settle_images(
     credentials: &BTreeMap<String, RegistryCredential>,
 ) -> anyhow::Result<(Vec<RegistryCredential>, Option<GitCommit>)> {
     let (spec, mode) = (&mut converted.spec, options.build_mode);
-    let settled: Vec<String> = if mode.builds() {
-        let names = spec.services.iter().map(|service| service.name.clone());
-        names
-            .filter(|name| build_for(&loaded.builds, name).is_some())
-            .collect()
+    let services = spec.services.as_mut_slice();
+    let (settled, commit) = if let Some(source) = options.images_from {
+        images_from::take_images(cluster, (loaded, source), services, running).await?
+    } else if mode.builds() {
+        let names = services.iter().map(|service| service.name.clone());
+        let built = Vec::from_iter(names.filter(|name| build_for(&loaded.builds, name).is_some()));
+        (
+            built,
+            commit::of_deploy(cluster, loaded, services, &[], running).await?,
+        )
     } else {
-        keep::keep_images(loaded, &mut spec.services, running, options)?
+        let kept = keep::keep_images(loaded, services, running, options)?;
+        let commit = commit::of_deploy(cluster, loaded, services, &kept, running).await?;
+        (kept, commit)
     };
-    let kept: &[String] = if mode.builds() { &[] } else { settled.as_slice() };
-    let commit = commit::of_deploy(cluster, loaded, (spec.services.as_slice(), kept), running).await?;
     let mut resolver = ImageResolver::new(cluster, credentials);
     let unsettled = spec
         .services
@@ -269,7 +279,14 @@ async fn settle_images(
         grants::check(cluster, (loaded, mode), unbuilt, running, request).await?;
         let docker = DockerCli::default();
         let built = build_all(&docker, &loaded.builds, &mut spec.services, mode).await?;
-        ship::ship(cluster, &docker, &spec.services, &built, mode).await?;
+        ship::ship(
+            cluster,
+            &docker,
+            (spec.services.as_slice(), running),
+            &built,
+            mode,
+        )
+        .await?;
     }
     Ok((accepted, commit))
 }
@@ -312,6 +329,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
             StackDeployArgs { ship: true, .. } => BuildMode::Ship,
             _ => BuildMode::Local,
         },
+        images_from: args.images_from.as_deref(),
         with_registry_auth: args.with_registry_auth,
         allow_unset: args.allow_unset,
         on_failure: args.on_failure.map(|action| match action {

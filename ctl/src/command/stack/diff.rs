@@ -72,6 +72,7 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
         prune: args.prune,
         resolve: args.resolve_image,
         build_mode: BuildMode::Skip,
+        images_from: None,
         with_registry_auth: false,
         allow_unset: true,
         on_failure: None,

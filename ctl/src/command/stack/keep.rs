@@ -8,11 +8,15 @@ use shoal_compose::{Findings, LoadedStack};
 use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::IMAGE_LABEL;
 use shoal_proto::spec::container::PullPolicy;
+use shoal_proto::spec::image::IMAGE_SOURCE_LABEL;
 use shoal_text::escape;
 
 use super::build::{BUILT_LABEL, BuildMode};
 use super::deploy::PrepareOptions;
 use crate::command::images::ResolvePolicy;
+
+/// The container labels of an image that its tag in a registry may not stand for.
+const ORIGIN_LABELS: [&str; 2] = [BUILT_LABEL, IMAGE_SOURCE_LABEL];
 
 /// Gives the services with `build:` the images that they run. Returns the names of the services whose image needs no
 /// lookup.
@@ -73,8 +77,10 @@ fn running_build<'r>(
     let own = deployed_as(&service.name, Some(&service.template.container.image));
     let current = own.or_else(|| deployed_as(owner, build.image.as_ref()))?;
     let container = &current.container;
-    (build.is_unnamed || container.is_uploaded() || container.labels.contains_key(BUILT_LABEL))
-        .then_some(current)
+    let has_origin = ORIGIN_LABELS
+        .iter()
+        .any(|label| container.labels.contains_key(*label));
+    (build.is_unnamed || container.is_uploaded() || has_origin).then_some(current)
 }
 
 /// Makes the template `to` run exactly the image of `from`.
@@ -85,8 +91,10 @@ pub(super) fn copy_image(from: &TaskTemplate, to: &mut TaskTemplate) {
     if from.container.is_uploaded() {
         container.pull = PullPolicy::Never;
     }
-    if let Some(id) = from.container.labels.get(BUILT_LABEL) {
-        container.labels.insert(BUILT_LABEL.to_owned(), id.clone());
+    for label in ORIGIN_LABELS {
+        if let Some(value) = from.container.labels.get(label) {
+            container.labels.insert(label.to_owned(), value.clone());
+        }
     }
     if to.placement.platforms.is_empty() {
         to.placement.platforms.clone_from(&from.placement.platforms);

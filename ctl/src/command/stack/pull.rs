@@ -41,6 +41,7 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
             prune: false,
             resolve: args.resolve_image,
             build_mode: BuildMode::Skip,
+            images_from: None,
             with_registry_auth: args.with_registry_auth,
             allow_unset: true,
             on_failure: None,

@@ -16,13 +16,13 @@ use tokio::process::ChildStdout;
 use super::build::{BuildMode, BuiltImage, DockerCli};
 use crate::command::warn;
 
-/// Uploads the images in `built` that no registry has.
+/// Uploads the images in `built` that no registry has. `running` holds the current specs by name.
 ///
 /// Fails if no ready node is eligible or an upload fails. The cluster's services are then unchanged.
 pub(super) async fn ship(
     cluster: &mut ClusterClient,
     docker: &DockerCli,
-    services: &[ServiceSpec],
+    (services, running): (&[ServiceSpec], &BTreeMap<String, ServiceSpec>),
     built: &BTreeMap<String, BuiltImage>,
     mode: BuildMode,
 ) -> anyhow::Result<()> {
@@ -45,6 +45,8 @@ pub(super) async fn ship(
         }
         let holders = cluster.inspect_image(image).await?.node_ids;
         let recipients = Recipients { nodes, holders };
+        let current = running.get(&service.name);
+        let is_unchanged = current.is_some_and(|current| current.template.container.image == *image);
         for node in recipients
             .list(mode)
             .filter(|node| handled.insert((node.id, image)))
@@ -59,6 +61,9 @@ pub(super) async fn ship(
             }
             if !recipients.has_image(node) {
                 anstream::eprintln!("sending {image} to {name}");
+            } else if is_unchanged {
+                // The image is registered already. A deployer may not send it again once another stack has taken it.
+                continue;
             }
             built
                 .with_platform(docker, platform(node), send(cluster, docker, image, node))

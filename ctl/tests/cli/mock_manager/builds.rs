@@ -3,6 +3,7 @@
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
 use shoal_proto::object::stack::{GitCommit, IMAGE_LABEL, StackSpec};
 use shoal_proto::spec::container::PullPolicy;
+use shoal_proto::spec::image::IMAGE_SOURCE_LABEL;
 use tempfile::TempDir;
 
 use super::backup::assert_exit;
@@ -165,4 +166,50 @@ async fn a_deploy_that_releases_no_build_keeps_the_commit() {
     }
     let (_folder, output) = run_in(UNNAMED, "stack history shop", Some("shop-api")).await;
     assert_exit(&output, 0, "c0ffee012345-dirty");
+}
+
+/// Deploys the stack `production` with the images of `shop`.
+const PROMOTE: &str = "deploy --detach --pull never -p production --images-from shop";
+
+#[tokio::test]
+async fn a_deploy_takes_the_images_and_the_commit_of_another_stack() {
+    let file = "api: {build: .}, worker: {image: production-api}, db: {image: postgres}";
+    let (folder, output) = run_in(file, PROMOTE, Some("shop-api")).await;
+    assert_exit(&output, 0, "has no service for production_db");
+    assert_eq!(submitted_images(&folder), [UPLOADED, "postgres", UPLOADED]);
+    let request = last_deploy(&folder);
+    assert_eq!(request.commit.expect("the request has a commit").id, COMMIT);
+    let spec = StackSpec::try_from(request.spec.expect("the request has a spec")).expect("the spec is valid");
+    let container = &spec.services[0].template.container;
+    assert!(container.is_uploaded());
+    assert_eq!(container.labels[IMAGE_SOURCE_LABEL], "shop");
+}
+
+#[tokio::test]
+async fn a_deploy_that_cannot_take_the_images_is_refused() {
+    for (file, message) in [
+        ("api: {image: nginx}", "names the image nginx, but shop_api runs"),
+        ("web: {build: .}", "has no service for production_web"),
+        ("web: {image: nginx}", "has no image for these services"),
+    ] {
+        let (folder, output) = run_in(file, PROMOTE, Some("shop-api")).await;
+        assert_exit(&output, FAILURE, message);
+        assert!(!folder.path().join("DeployStack").exists(), "{file}");
+    }
+    let operator = wire::Operator {
+        stacks: vec!["production".to_owned()],
+        ..wire::Operator::default()
+    };
+    let (_folder, child) = start_in(project("api: {build: .}"), PROMOTE, move |method| match method {
+        "GetStack" => Ok(stack(&[committed()])),
+        "ListServices" => Ok(services()),
+        "GetService" => Ok(uploaded_service("shop-api")),
+        "WhoAmI" => Ok(operator.encode_to_vec()),
+        _ => Ok(Vec::new()),
+    });
+    assert_exit(
+        &wait_for_exit(child).await,
+        DENIED,
+        "needs the deployer role for stack shop",
+    );
 }

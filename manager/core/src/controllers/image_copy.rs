@@ -21,7 +21,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::command::RUN_LABEL;
 use shoal_proto::spec::container::PullPolicy;
-use shoal_proto::spec::image::comparison_key;
+use shoal_proto::spec::image::{IMAGE_SOURCE_LABEL, comparison_key};
 
 use crate::ops::access::Permissions;
 
@@ -97,6 +97,15 @@ fn used_nodes(state: &State, revision: &Revision) -> BTreeSet<NodeId> {
     let container = &revision.template.container;
     if container.is_uploaded() && container.labels.contains_key(RUN_LABEL) {
         let lenders = state.tasks().filter(|task| has_image_of(state, task, revision));
+        used.extend(lenders.filter_map(|task| task.plan.node));
+    }
+    // `stack deploy --images-from` requests the very image that runs in another stack, and so trusts that stack's nodes.
+    let source = container.labels.get(IMAGE_SOURCE_LABEL);
+    if let Some(stack) = source.and_then(|name| state.stack_named(name)) {
+        let tasks = state
+            .stack_services(stack.id)
+            .flat_map(|service| state.tasks_of_service(service.id));
+        let lenders = tasks.filter(|task| has_image_of(state, task, revision));
         used.extend(lenders.filter_map(|task| task.plan.node));
     }
     used

@@ -1,6 +1,7 @@
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+use shoal_proto::object::stack::Stack;
 
 use super::*;
 use crate::fixture::{Fixture, TestService, volume_mount};
@@ -105,6 +106,30 @@ fn an_admin_may_copy_any_image_and_an_unknown_operator_may_not() {
             is_allowed,
             "{author}"
         );
+    }
+}
+
+#[test]
+fn an_image_that_was_taken_from_a_stack_is_copied_from_its_nodes() {
+    for (source, is_copied) in [("staging", true), ("other", false)] {
+        let (mut fixture, web, [a, _, c]) = cluster(template(UPLOADED));
+        let id = fixture.ids.stack(fixture.now);
+        fixture.put(Stack {
+            id,
+            meta: Default::default(),
+            name: "staging".to_owned(),
+            revisions: Vec::new(),
+            removed_at: None,
+        });
+        fixture.edit_service(web.id, |service| service.stack = Some(id));
+        let mut taken = template(UPLOADED);
+        taken.placement.constraints = vec![format!("node.id=={c}")];
+        taken.container.labels = [(IMAGE_SOURCE_LABEL.to_owned(), source.to_owned())].into();
+        let production = fixture.service_with("production", SchedulingMode::default(), taken);
+        let mut revision = Revision::clone(fixture.state.revision(production.revision).unwrap());
+        Arc::make_mut(&mut revision.meta.cause).actor = Actor::Operator("local:root".to_owned());
+        let expected = Vec::from_iter(is_copied.then_some(a));
+        assert_eq!(sources(&fixture.state, &revision, c), Ok(expected));
     }
 }
 

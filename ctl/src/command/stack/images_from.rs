@@ -1,0 +1,146 @@
+//! `stack deploy --images-from`: gives each service the exact image of its namesake in another stack of the cluster.
+//!
+//! Only the reference is taken: a digest, or the tag of an upload. The nodes copy an upload from those of the other stack.
+//! A service without `build:` must name the image that its namesake runs, so that a database never changes its version
+//! unasked.
+
+use std::collections::BTreeMap;
+
+use anyhow::ensure;
+use shoal_client::api::{ClusterClient, ServiceRow};
+use shoal_client::exit::{Exit, ExitError};
+use shoal_compose::LoadedStack;
+use shoal_compose::build::build_for;
+use shoal_proto::object::grant::matches_pattern;
+use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
+use shoal_proto::object::stack::GitCommit;
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
+use shoal_proto::spec::image::{IMAGE_SOURCE_LABEL, to_familiar};
+use shoal_text::escape;
+
+use super::commit;
+use super::deploy::stack_services;
+use super::keep::copy_image;
+use crate::command::warn;
+
+/// Gives `services` the images of the stack `source`. Returns the names of those that got one, and that stack's commit.
+///
+/// Fails if the stack has no image to take, or lacks that of a service with `build:`.
+pub(super) async fn take_images(
+    cluster: &mut ClusterClient,
+    (loaded, source): (&LoadedStack, &str),
+    services: &mut [ServiceSpec],
+    running: &BTreeMap<String, ServiceSpec>,
+) -> anyhow::Result<(Vec<String>, Option<GitCommit>)> {
+    let source = cluster.stack(source).await?.name;
+    let rows = stack_services(cluster, &source).await?;
+    let namesake = |name: &str| {
+        let wanted = format!("{source}{}", name.strip_prefix(loaded.stack.as_str())?);
+        rows.iter()
+            .find(|row| row.service.name.eq_ignore_ascii_case(&wanted))
+    };
+    let (mut taken, mut lenders) = (Vec::new(), BTreeMap::new());
+    for ServiceSpec { name, template, .. } in services {
+        let owner = build_for(&loaded.builds, name).map(|(owner, _)| owner);
+        let Some(row) = namesake(name.as_str()).or_else(|| namesake(owner?)) else {
+            ensure!(
+                owner.is_none(),
+                "stack {source} has no service for {name}, which has no image without a build: deploy it there first, or \
+                 deploy only the other services"
+            );
+            anstream::eprintln!(
+                "note: stack {source} has no service for {name}, which uses the file's image"
+            );
+            continue;
+        };
+        check_settled(row, &source)?;
+        let lender = cluster.service(&row.service.id.text()).await?.spec();
+        if !can_take(&lender, (name.as_str(), &*template), owner.is_some())? {
+            continue;
+        }
+        let current = running.get(name.as_str()).map(|current| &current.template);
+        if let Some(current) = current.filter(|current| has_same_image(current, &lender.template)) {
+            // The label of the source would replace the tasks for nothing.
+            copy_image(current, template);
+        } else {
+            let is_uploaded = lender.template.container.is_uploaded();
+            if is_uploaded {
+                check_rights(cluster, &source).await?;
+            }
+            copy_image(&lender.template, template);
+            if is_uploaded || owner.is_some() {
+                let labels = &mut template.container.labels;
+                labels.insert(IMAGE_SOURCE_LABEL.to_owned(), source.clone());
+            }
+        }
+        let image = escape::line(&template.container.image);
+        anstream::eprintln!("note: {name} takes the image {image} from {}", lender.name);
+        taken.push(name.clone());
+        lenders.insert(lender.name.clone(), lender);
+    }
+    ensure!(
+        !taken.is_empty(),
+        "stack {source} has no image for these services: compare their names with `shoal stack services {source}`"
+    );
+    Ok((taken, commit::of_stack(cluster, &source, &lenders).await?))
+}
+
+/// Fails while a service has two versions, of which the newer one has not proved itself.
+fn check_settled(row: &ServiceRow, source: &str) -> anyhow::Result<()> {
+    let is_updating = row.service.rollout.as_ref().is_some_and(|rollout| {
+        rollout.direction == RolloutDirection::Update && rollout.state != RolloutState::Completed
+    });
+    ensure!(
+        !is_updating,
+        "the update of {} has not completed: wait for it with `shoal stack wait {source}`, or roll it back",
+        row.service.name
+    );
+    Ok(())
+}
+
+/// Returns whether the service `name` can take the image of `lender`. Fails if the file's image cannot stand in for it.
+fn can_take(
+    lender: &ServiceSpec,
+    (name, template): (&str, &TaskTemplate),
+    is_built: bool,
+) -> anyhow::Result<bool> {
+    let (lender, lent) = (&lender.name, &lender.template.container);
+    let (own_image, lent_image) = (&template.container.image, &lent.image);
+    ensure!(
+        is_built || to_familiar(own_image) == to_familiar(lent_image),
+        "{name} names the image {own_image}, but {lender} runs {lent_image}: name that image in the file, or deploy only \
+         the other services"
+    );
+    if lent.has_fixed_image() {
+        return Ok(true);
+    }
+    ensure!(
+        !is_built,
+        "{lender} runs {lent_image}, which was neither pushed nor uploaded: deploy it with --build and --push or --ship"
+    );
+    warn(&[format!(
+        "{lender} runs {lent_image} without a digest, so {name} may get another version of it"
+    )]);
+    Ok(false)
+}
+
+fn has_same_image(a: &TaskTemplate, b: &TaskTemplate) -> bool {
+    let (a, b) = (&a.container, &b.container);
+    a.image == b.image && a.image_digest == b.image_digest && a.is_uploaded() == b.is_uploaded()
+}
+
+/// Fails if the managers would refuse to copy an upload of the stack `source` for the caller's tasks.
+async fn check_rights(cluster: &mut ClusterClient, source: &str) -> anyhow::Result<()> {
+    let operator = cluster.who_am_i().await?;
+    let stacks = &operator.stacks;
+    if stacks.is_empty() || stacks.iter().any(|pattern| matches_pattern(pattern, source)) {
+        return Ok(());
+    }
+    let message = format!(
+        "taking an uploaded image needs the deployer role for stack {source}, and operator {} has that role only for {}: \
+         ask an admin",
+        operator.name,
+        stacks.join(", ")
+    );
+    Err(ExitError::with(Exit::Denied, message))
+}
