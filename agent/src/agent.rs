@@ -31,6 +31,7 @@ use crate::engine::{Engine, ListedContainer};
 use crate::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox, ShutdownProgress};
 use crate::ingress::{self, NodeIngress};
 use crate::lease::LeaseKeeper;
+use crate::log_archive::{self, LogArchive};
 use crate::network::{Kernel, wireguard};
 use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
@@ -87,6 +88,7 @@ pub struct Agent {
     instance: Option<String>,
     mount_guard: MountGuard,
     leases: LeaseKeeper,
+    logs: LogArchive,
     network: NodeNetwork,
     ingress: NodeIngress,
     executor: Executor,
@@ -139,6 +141,7 @@ impl Agent {
             applied_index_tx,
         );
         let (leases, renewals) = LeaseKeeper::new(deps.files.secrets_dir().with_file_name("leases"));
+        let logs = open_log_archive(&deps.store);
         let (saver, state) = watch::channel(Arc::new(saved.clone()));
         let handle = AgentHandle {
             commands: commands_tx,
@@ -148,6 +151,7 @@ impl Agent {
             applied_index,
             ingress: ingress.handle(),
             leases: renewals,
+            logs: logs.clone(),
             probes: network.probes(),
             firewall: network.firewall(),
             wireguard: network.wireguard_status(),
@@ -157,12 +161,9 @@ impl Agent {
             records: saved.records,
             ..LocalState::default()
         };
+        let cluster = deps.node_info.cluster;
         let agent = Self {
-            sweeper: Sweeper::new(
-                Arc::clone(&deps.engine),
-                deps.files.clone(),
-                deps.node_info.cluster,
-            ),
+            sweeper: Sweeper::new(Arc::clone(&deps.engine), deps.files.clone(), cluster),
             deps,
             local,
             epoch: saved.epoch,
@@ -170,6 +171,7 @@ impl Agent {
             instance: None,
             mount_guard: MountGuard::default(),
             leases,
+            logs,
             network,
             executor,
             probes: ContainerProbes::default(),
@@ -193,6 +195,7 @@ impl Agent {
             watch_tx,
         ));
         let saver = tokio::spawn(saver::run(self.deps.store.clone(), self.saver.subscribe()));
+        let log_expiry = tokio::spawn(self.logs.clone().expire_forever());
         let mut next_pass_in = Duration::ZERO;
         let pulse = LoopPulse::start();
         loop {
@@ -223,6 +226,7 @@ impl Agent {
         }
         drop(pulse);
         watcher.abort();
+        log_expiry.abort();
         drop((self.probes, self.scans));
         drop(self.saver);
         // Wait until the final state is on disk.
@@ -275,6 +279,7 @@ impl Agent {
                 assignments.networks.clear();
                 assignments.view = None;
                 self.leaving = true;
+                self.logs.close();
                 self.ingress.stop();
                 self.sweeper.skip_grace_period();
             }
@@ -396,7 +401,8 @@ impl Agent {
             self.network.clear();
         }
         for action in plan.actions {
-            self.executor.execute(action, &self.local, &self.deps.node_info);
+            self.executor
+                .execute(action, &self.local, &self.deps.node_info, &self.logs);
         }
         self.probes.update(&self.executor, &self.local);
         let unknown = plan
@@ -490,6 +496,15 @@ impl Agent {
             !same
         });
     }
+}
+
+/// Returns the archive beside the state file. An agent that stores no state saves no logs either.
+fn open_log_archive(store: &StateStore) -> LogArchive {
+    let logs = LogArchive::new(store.sibling_path(log_archive::DIRECTORY));
+    if !store.is_persistent() {
+        logs.close();
+    }
+    logs
 }
 
 #[cfg(test)]

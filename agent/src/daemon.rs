@@ -48,6 +48,7 @@ use self::membership::ActiveMembership;
 use crate::atomic_file;
 use crate::engine::docker::DockerEngine;
 use crate::engine::{EngineError, support};
+use crate::log_archive;
 use crate::network::dns;
 use crate::network::kernel::KernelError;
 use crate::secrets::{SecretFiles, SecretsError};
@@ -391,6 +392,9 @@ impl Daemon {
         // Delete the secret and config files even if a container remains, because it is no longer a task.
         if let Err(error) = self.files.sweep(&BTreeSet::new()) {
             tracing::error!(%error, "failed to delete secret and config files");
+        }
+        if let Err(error) = log_archive::delete(&store.sibling_path(log_archive::DIRECTORY)) {
+            tracing::error!(%error, "failed to delete the logs of removed tasks");
         }
         store.delete()?;
         self.identity_store.remove()?;

@@ -41,7 +41,7 @@ pub use error::{EngineError, EngineResult};
 use exec::Execution;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
-use shoal_proto::id::{ClusterId, TaskId};
+use shoal_proto::id::{ClusterId, ServiceId, TaskId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::net::view::TrafficEncryption;
@@ -69,6 +69,8 @@ pub use shoal_proto::usage::Usage;
 pub const LABEL_CLUSTER: &str = "io.shoal.cluster";
 pub const LABEL_NODE: &str = "io.shoal.node";
 pub const LABEL_TASK: &str = "io.shoal.task";
+/// Label with the id of the task's service, under Swarm's name.
+pub const LABEL_SERVICE: &str = "com.docker.swarm.service.id";
 /// Label with the node's session epoch when the container was created.
 pub const LABEL_EPOCH: &str = "io.shoal.epoch";
 /// Label with the host's boot id when the container was created.
@@ -169,6 +171,8 @@ pub struct ObservedContainer {
     pub name: String,
     /// The task that the container belongs to.
     pub task: TaskId,
+    /// The task's service. `None` until the container is inspected.
+    pub service: Option<ServiceId>,
     /// The host's boot id when the container was created.
     pub boot: String,
     /// The ID of the container's image.

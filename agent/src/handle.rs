@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::engine::ContainerState;
 use crate::ingress::IngressHandle;
 use crate::lease::LeaseRenewals;
+use crate::log_archive::LogArchive;
 use crate::network::probe::Probes;
 use crate::network::reconciler::FirewallReader;
 use crate::network::wireguard;
@@ -135,6 +136,7 @@ pub struct AgentHandle {
     pub(crate) state: watch::Receiver<Arc<PersistedState>>,
     pub(crate) ingress: IngressHandle,
     pub(crate) leases: LeaseRenewals,
+    pub(crate) logs: LogArchive,
     /// Reports for the manager.
     pub outbox: Arc<Outbox>,
     /// The node's current progress.

@@ -14,6 +14,7 @@ pub mod handle;
 mod ingress;
 mod inherited_fds;
 pub mod lease;
+pub mod log_archive;
 pub mod network;
 pub mod reporter;
 pub mod secrets;

@@ -50,5 +50,8 @@ pub const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a Raft log entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 
+/// How long a node keeps the log of a removed task, in milliseconds: seven days.
+pub const SAVED_LOG_AGE_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
+
 /// The largest difference between two hosts' clocks that counts as none. It exceeds the delay of any heartbeat.
 pub const CLOCK_TOLERANCE_MS: u64 = 30_000;

@@ -214,7 +214,7 @@ const LAYERINGS: &[Layering] = &[
             &["atomic_file", "channel", "clock", "dockerd", "inherited_fds"],
             &["network"],
             &["engine"],
-            &["ingress", "secrets", "volumes"],
+            &["ingress", "log_archive", "secrets", "volumes"],
             &["reporter", "task"],
             &["lease"],
             &["handle"],

@@ -7,6 +7,7 @@
 
 mod data;
 mod host;
+mod logs;
 mod start;
 
 use std::collections::BTreeMap;

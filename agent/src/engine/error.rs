@@ -50,6 +50,8 @@ pub(crate) enum Refusal {
     /// The container has an endpoint in the network.
     AlreadyConnected,
     ImageMissing,
+    /// The log driver keeps no output on the node.
+    LogUnreadable,
     NetworkExists,
     NetworkInUse,
     /// `docker network prune` deletes a network if its containers have not started yet.
@@ -80,6 +82,7 @@ impl EngineError {
         match refusal {
             Refusal::AlreadyConnected => has("already exists in network"),
             Refusal::ImageMissing => has("No such image"),
+            Refusal::LogUnreadable => has("does not support reading"),
             Refusal::NetworkExists => has("already exists"),
             Refusal::NetworkInUse => has("active endpoints"),
             Refusal::NetworkMissing => has("network") && has("not found"),

@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::data::HostPath;
 use super::{
     ContainerPlan, ContainerState, EngineError, EngineEvent, EngineResult, ForeignContainer, Health,
-    LABEL_BOOT, LogChunk, NetworkMode, NetworkPlan, ObservedContainer, ResolvedImage,
+    LABEL_BOOT, LABEL_SERVICE, LogChunk, NetworkMode, NetworkPlan, ObservedContainer, ResolvedImage,
 };
 pub use adapter::FakeEngine;
 pub use data::IMAGE_VOLUME;
@@ -309,6 +309,7 @@ impl FakeCore {
             id: id.clone(),
             name: plan.name.clone(),
             task: plan.task,
+            service: plan.labels.get(LABEL_SERVICE).and_then(|id| id.parse().ok()),
             boot: plan.labels.get(LABEL_BOOT).cloned().unwrap_or_default(),
             image_id: self.image_ids.get(&plan.image).cloned(),
             state: ContainerState::Created,

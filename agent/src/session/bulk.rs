@@ -214,7 +214,13 @@ async fn route(
     let (engine, cluster) = (&context.engine, context.node_info.cluster);
     match message {
         Down::Logs(params) => {
-            logs::read(engine, cluster, out, params, |task| context.agent.task_name(task)).await
+            let archive = &context.agent.logs;
+            let node = logs::NodeLogs {
+                engine,
+                cluster,
+                archive,
+            };
+            logs::read(node, out, params, |task| context.agent.task_name(task)).await
         }
         Down::Resolve(params) => image::resolve(&**engine, out, params).await,
         Down::Pull(params) => image::pull(&**engine, params).await,

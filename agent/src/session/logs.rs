@@ -1,9 +1,11 @@
-//! Serves log requests: reads the container logs of several tasks on this node and merges their lines by
-//! timestamp.
+//! Serves log requests: reads the logs of several tasks on this node, from their containers or from the
+//! archive, and merges their lines by timestamp.
 //!
 //! A manager sends the request over the agent's bulk connection, and receives each line as an `Up` message.
 
-use std::collections::BTreeMap;
+mod saved;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +20,7 @@ use shoal_proto::wire::{self, LogLine, bulk_up::Message as Up};
 use super::bulk::Responder;
 use crate::clock;
 use crate::engine::{Engine, EngineResult, EngineStream, LogChunk, LogQuery};
+use crate::log_archive::{LogArchive, SavedLog};
 
 /// When following logs, how long the merge waits for an idle container before assuming that it has no older
 /// lines left.
@@ -25,38 +28,90 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum line length in bytes. Longer lines are split.
 const LINE_MAX: usize = 64 * 1_024;
 
-/// Streams the log lines of the requested tasks, with a notice for each task that has no readable log. An
-/// error fails the whole request.
+/// A log as `(timestamp, line)` pairs. A notice has the timestamp 0, so it comes first.
+type LineStream = TimedStream<EngineResult<LogLine>>;
+
+/// The places where the node has logs.
+#[derive(Clone, Copy)]
+pub(super) struct NodeLogs<'a> {
+    pub(super) engine: &'a Arc<dyn Engine>,
+    pub(super) cluster: ClusterId,
+    pub(super) archive: &'a LogArchive,
+}
+
+/// The place of one task's log.
+enum LogSource {
+    Container(Arc<dyn Engine>, String),
+    Saved(SavedLog),
+}
+
+/// Streams the log lines of the requested tasks and of the requested services' removed tasks, with a notice for
+/// each log that is not readable. An error fails the whole request.
 pub(super) async fn read(
-    engine: &Arc<dyn Engine>,
-    cluster: ClusterId,
+    node: NodeLogs<'_>,
     out: &Responder,
     params: wire::ReadLogs,
     task_name: impl Fn(TaskId) -> String,
 ) -> Result<()> {
+    // The manager's time limit for `Open` thus covers a disk that hangs.
+    let mut logs = saved::of_services(node.archive, &params).await;
     out.open().await?;
     let options = params.options.unwrap_or_default();
-    let containers = engine.list(cluster).await?;
+    let name = |id: String| LoggedTask {
+        name: id.parse().map_or_else(|_| id.clone(), &task_name),
+        id,
+    };
+    let tasks: Vec<LoggedTask> = params.task_ids.into_iter().map(name).collect();
+    // A request for only saved logs must not wait for the Engine.
+    if !tasks.is_empty() {
+        logs.extend(named_logs(node, tasks, options).await?);
+    }
     let mut merge = Merge::new(options.follow.then_some(IDLE_TIMEOUT));
-    for id in params.task_ids {
-        // Each task adds one stream of `(timestamp, line)` pairs. A notice has the timestamp 0, so it comes
-        // first.
-        let container = containers.iter().find(|listed| listed.task.text() == *id);
-        let name = id.parse().map_or_else(|_| id.clone(), &task_name);
-        let task = LoggedTask { id, name };
-        merge.add(match container {
-            Some(listed) => container_log(Arc::clone(engine), listed.id.clone(), task, options),
-            None => {
-                let notice = missing_notice(&task, "it has no container on this node any more");
-                stream::once(ready((0, Ok(notice)))).boxed()
-            }
-        });
+    for log in logs {
+        merge.add(log);
     }
     let request = out.request;
     while let Some(line) = merge.next().await {
-        out.send(Up::Log(LogLine { request, ..line? })).await?;
+        let line = line?;
+        // An empty message only delays the opening of a saved log.
+        if line != LogLine::default() {
+            out.send(Up::Log(LogLine { request, ..line })).await?;
+        }
     }
     Ok(())
+}
+
+/// Returns each task's log from its container, or else from the archive.
+async fn named_logs(
+    node: NodeLogs<'_>,
+    tasks: Vec<LoggedTask>,
+    options: wire::LogOptions,
+) -> EngineResult<Vec<LineStream>> {
+    let containers = node.engine.list(node.cluster).await?;
+    let mut removed: BTreeSet<TaskId> = tasks.iter().filter_map(|task| task.id.parse().ok()).collect();
+    for listed in &containers {
+        removed.remove(&listed.task);
+    }
+    let mut archived = Vec::new();
+    if !removed.is_empty() {
+        // If this fails, the tasks get the notice below.
+        let found = node.archive.find(move |_, task| removed.contains(&task)).await;
+        archived = found.unwrap_or_default();
+    }
+    let logs = tasks.into_iter().map(|task| {
+        if let Some(listed) = containers.iter().find(|listed| listed.task.text() == *task.id) {
+            let source = LogSource::Container(Arc::clone(node.engine), listed.id.clone());
+            return task_log(source, task, options);
+        }
+        let found = archived
+            .iter()
+            .find(|log| log.task.text() == *task.id && !log.is_lost);
+        match found {
+            Some(log) => saved::read(log.clone(), task, options),
+            None => notice_stream(missing_notice(&task, "it has no container on this node any more")),
+        }
+    });
+    Ok(logs.collect())
 }
 
 struct LoggedTask {
@@ -73,17 +128,26 @@ fn missing_notice(task: &LoggedTask, reason: &str) -> LogLine {
     }
 }
 
-/// Returns one container's log as timestamped messages. Yields an error only if the Engine is unresponsive,
+/// Returns the notice for a log of which only a part can be read.
+fn incomplete_notice(task: &LoggedTask, reason: &str) -> LogLine {
+    LogLine {
+        task_id: task.id.clone(),
+        missing: format!("the output of task {} is incomplete: {reason}", task.name),
+        incomplete: true,
+        ..LogLine::default()
+    }
+}
+
+fn notice_stream(notice: LogLine) -> LineStream {
+    stream::once(ready((0, Ok(notice)))).boxed()
+}
+
+/// Returns one task's log as timestamped messages. Yields an error only if the Engine is unresponsive,
 /// which a retry may fix. Other failures become a missing-output notice. Both get the timestamp 0, so that
 /// the merge emits them first.
-fn container_log(
-    engine: Arc<dyn Engine>,
-    container: String,
-    task: LoggedTask,
-    options: wire::LogOptions,
-) -> TimedStream<EngineResult<LogLine>> {
+fn task_log(source: LogSource, task: LoggedTask, options: wire::LogOptions) -> LineStream {
     let lines = async move {
-        let lines = read_tail(&*engine, &container, options).await;
+        let lines = read_tail(&source, options).await;
         lines.unwrap_or_else(|error| stream::once(ready(Err(error))).boxed())
     };
     let mut has_lines = false;
@@ -94,28 +158,16 @@ fn container_log(
             (line.time_ns, Ok(LogLine { task_id, ..line }))
         }
         Err(error) if error.is_unreachable() => (0, Err(error)),
-        Err(error) if has_lines => {
-            let notice = LogLine {
-                task_id: task.id.clone(),
-                missing: format!("the output of task {} is incomplete: {error}", task.name),
-                incomplete: true,
-                ..LogLine::default()
-            };
-            (0, Ok(notice))
-        }
+        Err(error) if has_lines => (0, Ok(incomplete_notice(&task, &error.to_string()))),
         Err(error) => (0, Ok(missing_notice(&task, &error.to_string()))),
     };
     lines.flatten_stream().map(to_message).boxed()
 }
 
-/// Reads a container's log lines within the requested time range, limited to the last `tail` lines if set.
-async fn read_tail(
-    engine: &dyn Engine,
-    container: &str,
-    options: wire::LogOptions,
-) -> EngineResult<EngineStream<LogLine>> {
+/// Reads a log's lines within the requested time range, limited to the last `tail` lines if set.
+async fn read_tail(source: &LogSource, options: wire::LogOptions) -> EngineResult<EngineStream<LogLine>> {
     let Some(tail) = options.tail.filter(|_| options.until_ns > 0) else {
-        return read_range(engine, container, options).await;
+        return read_range(source, options).await;
     };
     // The Engine applies `tail` to the end of the log, regardless of the `until` time. Count the lines in
     // range first, then read them again and skip the older ones.
@@ -127,10 +179,10 @@ async fn read_tail(
         follow: false,
         ..without_tail
     };
-    let lines = read_range(engine, container, until_now).await?;
+    let lines = read_range(source, until_now).await?;
     let line_count = lines.try_fold(0_usize, |count, _| ready(Ok(count + 1))).await?;
     let older = line_count.saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
-    Ok(read_range(engine, container, without_tail)
+    Ok(read_range(source, without_tail)
         .await?
         .enumerate()
         .filter_map(move |(index, line)| ready((index >= older || line.is_err()).then_some(line)))
@@ -139,17 +191,16 @@ async fn read_tail(
 
 /// Reads the lines between `since_ns` and `until_ns`, where 0 means no end. The Engine query takes whole
 /// seconds and no end time, so the exact range is applied here.
-async fn read_range(
-    engine: &dyn Engine,
-    container: &str,
-    options: wire::LogOptions,
-) -> EngineResult<EngineStream<LogLine>> {
+async fn read_range(source: &LogSource, options: wire::LogOptions) -> EngineResult<EngineStream<LogLine>> {
     let query = LogQuery {
         follow: options.follow,
         tail: options.tail,
         since_s: options.since_ns / 1_000_000_000,
     };
-    let lines = split_lines(engine.logs(container, query).await?);
+    let lines = split_lines(match source {
+        LogSource::Container(engine, container) => engine.logs(container, query).await?,
+        LogSource::Saved(log) => log.chunks(query.tail).await?,
+    });
     let (since_ns, until_ns) = (options.since_ns, options.until_ns);
     let lines = lines.take_while(move |line| {
         ready(until_ns == 0 || time_of(line).is_none_or(|time_ns| time_ns <= until_ns))

@@ -136,6 +136,7 @@ fn stand_in(entry: &ListedContainer) -> ObservedContainer {
         id: entry.id.clone(),
         name: entry.name.clone(),
         task: entry.task,
+        service: None,
         boot: String::new(),
         image_id: None,
         state: entry.state,

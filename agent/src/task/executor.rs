@@ -51,6 +51,7 @@ use shoal_proto::net::view::TrafficEncryption;
 use shoal_proto::object::config::CONFIG_BYTES_MAX;
 use shoal_proto::object::data::KeptData;
 use shoal_proto::object::service::{HostPort, TaskTemplate};
+use shoal_proto::spec::command::RUN_LABEL;
 use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
 use shoal_proto::spec::container::{Mount, PullPolicy};
 use tokio::sync::{Semaphore, mpsc};
@@ -65,6 +66,7 @@ use crate::engine::{
     ContainerPlan, Engine, EngineError, EngineResult, ForeignContainer, LOCAL_DRIVER, ObservedContainer,
     Refusal,
 };
+use crate::log_archive::{LogArchive, UnsavedLog};
 use crate::network::dns::{RESOLV_CONF, container_resolvers};
 use crate::network::reconciler::desired::encrypted_mtu;
 use crate::network::{NetworkReconciler, port_owner};
@@ -211,7 +213,7 @@ impl Executor {
     }
 
     /// Starts a job for the action and returns without waiting for it.
-    pub fn execute(&self, action: TaskAction, local: &LocalState, node_info: &NodeInfo) {
+    pub fn execute(&self, action: TaskAction, local: &LocalState, node_info: &NodeInfo, logs: &LogArchive) {
         let this = self.clone();
         let task = action.task();
         let record = local.records.get(&task);
@@ -269,13 +271,28 @@ impl Executor {
                 this.finish_job(task, container, stopped).await
             }),
             TaskAction::Remove(_, container) => {
-                self.spawn(task, this.remove(task, container, local.retention(task)))
+                // `shoal run` deletes its service, so no request could reach the saved log.
+                let is_run = template.container.labels.contains_key(RUN_LABEL);
+                let observed = local.containers.get(&container).filter(|_| !is_run);
+                let log = observed.and_then(|observed| logs.prepare(observed));
+                self.spawn(task, this.remove(task, container, local.retention(task), log))
             }
         }
     }
 
-    async fn remove(self, task: TaskId, container: String, kept: KeptData) -> JobResult {
-        let removal = self.engine.remove_keeping(&container, &kept);
+    async fn remove(
+        self,
+        task: TaskId,
+        container: String,
+        kept: KeptData,
+        log: Option<UnsavedLog>,
+    ) -> JobResult {
+        let removal = async {
+            if let Some(log) = log {
+                log.start_copy(&*self.engine).await;
+            }
+            self.engine.remove_keeping(&container, &kept).await
+        };
         let removed = limited(&self.permits, PERMIT_HOLD, removal).await;
         self.finish_job(task, container, removed).await
     }

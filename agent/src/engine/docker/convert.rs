@@ -14,8 +14,8 @@ use shoal_proto::id::ClusterId;
 
 use super::{error_message, readiness};
 use crate::engine::{
-    ContainerState, EngineEvent, EngineInfo, ForeignContainer, Health, LABEL_BOOT, LABEL_CLUSTER, LABEL_TASK,
-    ListedContainer, LogChunk, ObservedContainer,
+    ContainerState, EngineEvent, EngineInfo, ForeignContainer, Health, LABEL_BOOT, LABEL_CLUSTER,
+    LABEL_SERVICE, LABEL_TASK, ListedContainer, LogChunk, ObservedContainer,
 };
 use crate::network::default_route::DefaultRoute;
 use crate::network::{Listeners, live_addresses};
@@ -183,6 +183,7 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
             .trim_start_matches('/')
             .to_owned(),
         task,
+        service: labels.get(LABEL_SERVICE).and_then(|id| id.parse().ok()),
         boot: labels.get(LABEL_BOOT).cloned().unwrap_or_default(),
         image_id: response.image,
         state: run_state,

@@ -11,9 +11,11 @@ use shoal_proto::object::task::DesiredState;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
 
-use super::{LINE_MAX, LineAssembler, log_line, read};
+use super::{LINE_MAX, LineAssembler, NodeLogs, log_line, read};
 use crate::engine::fake::FakeEngine;
 use crate::engine::{Engine, EngineError, LogChunk};
+use crate::log_archive::LogArchive;
+use crate::log_archive::tests::save;
 use crate::session::bulk::Responder;
 use crate::testing::{SimulatedNode, assigned, cluster, task_id};
 
@@ -59,9 +61,18 @@ fn chunk_at(second: u64, text: &str) -> LogChunk {
     }
 }
 
-/// Requests the logs of two tasks with the given output and of a third task that has no container. Reads
-/// through a channel of capacity one, like a slow manager, and returns the lines.
 async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Vec<String> {
+    read_with_archive(LogArchive::new("/nowhere".into()), written, options).await
+}
+
+/// Requests the logs of two tasks with the given output, of a third task that has no container, and of their
+/// service's removed tasks. Reads through a channel of capacity one, like a slow manager, and returns the lines,
+/// each after its label.
+async fn read_with_archive(
+    archive: LogArchive,
+    written: [Vec<LogChunk>; 2],
+    options: wire::LogOptions,
+) -> Vec<String> {
     let mut node = SimulatedNode::new();
     node.assign(vec![
         assigned(1, DesiredState::Running),
@@ -76,12 +87,12 @@ async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Ve
     let params = wire::ReadLogs {
         task_ids: [1, 2, 3].map(|n| task_id(n).to_string()).to_vec(),
         options: Some(options),
+        service_ids: vec![assigned(1, DesiredState::Running).service.to_string()],
     };
     let (out, mut responses) = mpsc::channel(1);
     let reader = tokio::spawn(async move {
         read(
-            &engine,
-            cluster(),
+            node_logs(&engine, &archive),
             &Responder { out, request: 7 },
             params,
             task_name,
@@ -94,7 +105,7 @@ async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Ve
     while let Some(Up::Log(line)) = responses.recv().await.and_then(|up| up.message) {
         assert_eq!(line.request, 7);
         lines.push(if line.missing.is_empty() {
-            String::from_utf8(line.line).expect("text")
+            format!("{}{}", line.task_label, String::from_utf8_lossy(&line.line))
         } else {
             line.missing
         });
@@ -111,6 +122,14 @@ async fn read_sample_logs(options: wire::LogOptions) -> Vec<String> {
         vec![chunk_at(2, "b"), chunk_at(3, "c")],
     ];
     read_logs(written, options).await
+}
+
+fn node_logs<'a>(engine: &'a Arc<dyn Engine>, archive: &'a LogArchive) -> NodeLogs<'a> {
+    NodeLogs {
+        engine,
+        cluster: cluster(),
+        archive,
+    }
 }
 
 fn task_name(task: TaskId) -> String {
@@ -177,16 +196,64 @@ async fn skips_lines_before_since() {
 }
 
 #[tokio::test]
+async fn merges_each_saved_log_once_and_reports_the_lost_ones() {
+    let dir = tempfile::tempdir().expect("directory");
+    let archive = LogArchive::new(dir.path().to_owned());
+    // Task 1 still has its container, the request names task 3, and the manager has forgotten task 4.
+    save(&archive, 1, vec![chunk_at(1, "a")]).await;
+    save(&archive, 3, vec![chunk_at(3, "c")]).await;
+    save(&archive, 4, vec![chunk_at(2, " b"), chunk_at(4, " d")]).await;
+    let service = assigned(1, DesiredState::Running).service;
+    for (service, n) in [(service.to_string(), 5), (cluster().to_string(), 6)] {
+        let lost = format!("{service}.{}.web.{n}.log", task_id(n));
+        std::fs::write(dir.path().join(lost), "").expect("written");
+    }
+    let lost =
+        "the output of 1 removed task is missing: it could not be saved, or was deleted to free disk space";
+    let written = [vec![chunk_at(1, "a")], Vec::new()];
+    let all = read_with_archive(archive.clone(), written.clone(), wire::LogOptions::default()).await;
+    assert_eq!(all, [lost, "a", "stack_web.4 b", "c", "stack_web.4 d"]);
+    let last_in_range = wire::LogOptions {
+        tail: Some(1),
+        until_ns: 2_000_000_000,
+        ..wire::LogOptions::default()
+    };
+    let last = read_with_archive(archive, written, last_in_range).await;
+    assert_eq!(last, [lost, "a", "stack_web.4 b"]);
+}
+
+#[tokio::test]
+async fn tail_reads_only_the_newest_saved_logs() {
+    let dir = tempfile::tempdir().expect("directory");
+    let archive = LogArchive::new(dir.path().to_owned());
+    for n in 10..22 {
+        save(&archive, n, vec![chunk_at(n, "")]).await;
+    }
+    let tail = wire::LogOptions {
+        tail: Some(1),
+        ..wire::LogOptions::default()
+    };
+    let all = read_with_archive(archive, [Vec::new(), Vec::new()], tail).await;
+    // The two notices come first.
+    assert_eq!((all.len(), all[2].as_str()), (12, "stack_web.12"));
+    assert!(all.concat().contains("2 removed tasks is omitted"), "{all:?}");
+}
+
+#[tokio::test]
 async fn unresponsive_engine_fails_the_request() {
     let mut node = SimulatedNode::new();
     node.engine.set_unreachable(true);
     let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(node.engine));
     let (out, _responses) = mpsc::channel(64);
+    let archive = LogArchive::new("/nowhere".into());
+    let params = wire::ReadLogs {
+        task_ids: vec![task_id(1).to_string()],
+        ..wire::ReadLogs::default()
+    };
     let result = read(
-        &engine,
-        cluster(),
+        node_logs(&engine, &archive),
         &Responder { out, request: 7 },
-        wire::ReadLogs::default(),
+        params,
         task_name,
     )
     .await;
