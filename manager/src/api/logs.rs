@@ -8,6 +8,8 @@
 //! pipe for each group: a dedicated stream from the node's agent. A notice is a `LogLine` with its text in
 //! `missing`.
 
+mod saved;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -57,6 +59,7 @@ pub(super) async fn read(
     let (caller, request) = split_request(request)?;
     let options = request.options.unwrap_or_default();
     let state = api.state();
+    let reads_saved = request.r#ref.is_empty() && saved::is_wanted(options);
     let selection = LogSelection::from_request(&state, request)?;
     let services = selection.service_keys(&state);
     let objects: Vec<String> = services
@@ -72,6 +75,11 @@ pub(super) async fn read(
     let (out, lines) = ResponseQueue::new(BUFFERED_LINES_MAX, BUFFERED_BYTES_MAX, wire::LogLine::encoded_len);
     let reader = ServiceLogReader {
         api: api.clone(),
+        saved_services: if reads_saved {
+            selection.services.clone()
+        } else {
+            Vec::new()
+        },
         selection,
         options,
         merge: Merge::new(options.follow.then_some(BACKLOG_TIMEOUT)),
@@ -207,6 +215,8 @@ enum LogItem {
 struct ServiceLogReader {
     api: Api,
     selection: LogSelection,
+    /// The services whose saved logs are read. Empty after the first poll, so that they are read once.
+    saved_services: Vec<ServiceId>,
     options: wire::LogOptions,
     merge: Merge<LogItem>,
     /// The open node streams, by id.
@@ -238,6 +248,7 @@ impl ServiceLogReader {
         let mut poll_timer = interval_at(Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.poll_tasks(self.options.tail).await;
+        self.request_remaining_saved_logs();
         if self.streams.is_empty() && !self.options.follow && !self.selection.tasks.is_empty() {
             let notice = "no logs yet: the selected tasks have no container on a node of the cluster; run `shoal why TASK` for details";
             self.send_notice(notice.to_owned()).await;
@@ -315,13 +326,29 @@ impl ServiceLogReader {
         }
     }
 
+    /// Requests the saved logs from the nodes whose stream of the first poll does not include them.
+    fn request_remaining_saved_logs(&mut self) {
+        let services = std::mem::take(&mut self.saved_services);
+        if services.is_empty() {
+            return;
+        }
+        let with_saved = self.streams.values().filter(|stream| !stream.may_be_early);
+        let covered: BTreeSet<NodeId> = with_saved.map(|stream| stream.node).collect();
+        for stream in saved::of_other_nodes(&self.api, &services, self.options, &covered) {
+            self.merge.add(stream);
+        }
+    }
+
     fn open_stream(&mut self, node: NodeId, start: ReadStart, tasks: Vec<TaskId>, may_be_early: bool) {
         let options = wire::LogOptions {
             since_ns: start.since_ns,
             tail: start.tail,
             ..self.options
         };
+        // A node has at most one stream that is not early in the first poll.
+        let services = self.saved_services.iter().filter(|_| !may_be_early);
         let logs = wire::ReadLogs {
+            service_ids: services.map(ToString::to_string).collect(),
             task_ids: tasks.iter().map(ToString::to_string).collect(),
             options: Some(options),
         };
@@ -441,12 +468,29 @@ impl ServiceLogReader {
 /// item with timestamp 0.
 fn node_log_stream(api: Api, node: NodeId, logs: wire::ReadLogs, stream_id: u64) -> TimedStream<LogItem> {
     let opening = async move {
-        match Pipe::open(&api.dispatcher, node, bulk_down::Message::Logs(logs)).await {
-            Ok(pipe) => stream::unfold(Some(pipe), move |pipe| next_item(pipe, stream_id)).boxed(),
-            Err(status) => stream::once(ready((0, LogItem::End(stream_id, Err(status))))).boxed(),
-        }
+        let pipe = Pipe::open(&api.dispatcher, node, bulk_down::Message::Logs(logs)).await;
+        pipe_items(&api, node, pipe, stream_id)
     };
     opening.flatten_stream().boxed()
+}
+
+/// Returns the items of a node's pipe, or only `End` if the pipe was not opened.
+fn pipe_items(api: &Api, node: NodeId, pipe: Result<Pipe, Status>, stream_id: u64) -> TimedStream<LogItem> {
+    let pipe = match pipe {
+        Ok(pipe) => pipe,
+        Err(status) => return stream::once(ready((0, LogItem::End(stream_id, Err(status))))).boxed(),
+    };
+    let name = node_name(&api.state(), node);
+    let add_node = move |(time_ns, mut item): (u64, LogItem)| {
+        if let LogItem::Line(_, line) = &mut item
+            && line.of_removed_tasks
+        {
+            saved::add_node(line, node, &name);
+        }
+        (time_ns, item)
+    };
+    let items = stream::unfold(Some(pipe), move |pipe| next_item(pipe, stream_id));
+    items.map(add_node).boxed()
 }
 
 /// Reads the next item and its timestamp, as a step of `stream::unfold`. The pipe is `None` after `End`.
@@ -478,6 +522,7 @@ mod tests {
         let mut reader = ServiceLogReader {
             api,
             selection: LogSelection::default(),
+            saved_services: Vec::new(),
             options: wire::LogOptions::default(),
             merge: Merge::new(None),
             streams: BTreeMap::new(),

@@ -58,7 +58,7 @@ async fn run_logging_agent(mut agent: FakeAgent, responder: LogResponder) {
 }
 
 /// Opens the bulk connection `bulk_id`, and responds to one log request with the lines from `responder`. All
-/// lines are attributed to the request's first task.
+/// lines are attributed to the request's first task, or else to a removed one.
 async fn serve_log_request(mut client: DispatcherClient<Channel>, bulk_id: u64, responder: LogResponder) {
     let (to_manager, outgoing) = mpsc::channel(16);
     let send = async |message| {
@@ -83,7 +83,8 @@ async fn serve_log_request(mut client: DispatcherClient<Channel>, bulk_id: u64, 
     for (time_ns, line) in lines {
         let line = wire::LogLine {
             request: request_number,
-            task_id: log_request.task_ids[0].clone(),
+            task_id: log_request.task_ids.first().cloned().unwrap_or_default(),
+            of_removed_tasks: log_request.task_ids.is_empty(),
             time_ns,
             line: line.into_bytes(),
             ..wire::LogLine::default()
@@ -351,6 +352,63 @@ async fn reports_an_unreachable_node() {
         output[0].contains("the output of task web.1 on node host1 is missing: node host1 "),
         "{output:?}"
     );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn reads_saved_logs_from_nodes_without_tasks() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responder: LogResponder = |request| {
+        let (tasks, services) = (request.task_ids.len(), request.service_ids.len());
+        (
+            vec![(1 + tasks as u64, format!("{tasks} task, {services} saved"))],
+            AfterLines::End,
+        )
+    };
+    tokio::spawn(run_logging_agent(
+        FakeAgent::join(&fixture, "host1").await,
+        responder,
+    ));
+    create_web(&mut control).await;
+    wait_for_running_tasks(&mut control, 1).await;
+    tokio::spawn(run_logging_agent(
+        FakeAgent::join(&fixture, "host2").await,
+        responder,
+    ));
+    drop(FakeAgent::join(&fixture, "host3").await);
+
+    let request = |tail| wire::ReadServiceLogsRequest {
+        r#ref: String::new(),
+        refs: vec!["web".to_owned()],
+        options: Some(wire::LogOptions {
+            tail,
+            ..wire::LogOptions::default()
+        }),
+    };
+    let mut lines = control
+        .read_service_logs(request(None))
+        .await
+        .unwrap()
+        .into_inner();
+    let notice = lines.message().await.unwrap().unwrap();
+    assert!(
+        notice.missing.contains("removed tasks on host3")
+            && notice.of_removed_tasks
+            && !notice.node_unreachable,
+        "{notice:?}"
+    );
+    assert_eq!(collect_lines(lines).await, ["0 task, 1 saved", "1 task, 1 saved"]);
+
+    // Neither a tail nor the Docker API's request reads saved logs.
+    let tail = control
+        .read_service_logs(request(Some(5)))
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(collect_lines(tail).await, ["1 task, 0 saved"]);
+    let docker = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
+    assert_eq!(collect_lines(docker).await, ["1 task, 0 saved"]);
     fixture.manager.stop().await;
 }
 
