@@ -49,6 +49,7 @@ mod tests {
     fn line(time_ns: u64, text: &str) -> LogLine {
         LogLine {
             task: "t".to_owned(),
+            label: None,
             stderr: false,
             time_ns,
             line: text.as_bytes().to_vec(),

@@ -136,6 +136,8 @@ impl<'a> LogFollower<'a> {
         let options = LogOptions {
             follow: true,
             tail: Some(TAIL_LINES),
+            // With a time range, the request includes the logs of removed tasks.
+            since_ns: 1,
             ..LogOptions::default()
         };
         let lines = self.cluster.client().logs(&[id], options).await?;
@@ -240,7 +242,7 @@ impl LogQueue {
         let to_json = |line: LogLine| {
             json!({
                 "task": line.task,
-                "label": labels.get(&line.task).unwrap_or(&line.task),
+                "label": line.label.as_ref().or_else(|| labels.get(&line.task)).unwrap_or(&line.task),
                 // A JavaScript number has too few digits.
                 "timeNs": line.time_ns.to_string(),
                 "stderr": line.stderr,
@@ -276,6 +278,7 @@ mod tests {
     fn line(task: &str, text: impl Into<Vec<u8>>, is_partial: bool) -> LogLine {
         LogLine {
             task: task.to_owned(),
+            label: None,
             stderr: false,
             time_ns: 1,
             line: text.into(),

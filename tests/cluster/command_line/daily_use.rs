@@ -30,6 +30,7 @@ shoal_tests::scenarios!(
         start_fails_if_the_tasks_crash_in_the_monitor_period,
         stack_wait_follows_a_start_after_the_deploy,
         logs_can_be_followed_and_filtered,
+        logs_outlast_their_task,
         run_passes_on_output_and_exit_code,
         update_continues_after_the_client_is_interrupted,
         repeated_update_has_the_result_of_the_first,
@@ -237,6 +238,20 @@ fn logs_can_be_followed_and_filtered(cluster: &Cluster) -> Result<()> {
     let driver = format!("docker inspect -f 'driver {{{{.HostConfig.LogConfig.Type}}}}' {container}");
     expect_output(cluster, &driver, SUCCESS, &["driver local"])?;
     cluster.ok("service rm no-logs default-logs").map(drop)
+}
+
+/// The log exceeds the socket's buffers, so the Engine sends most of it after the container's removal.
+fn logs_outlast_their_task(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    cluster.ok("service create --name gone --stop-grace-period 1s --no-resolve-image shoal/idle:1 sh -c 'seq 50000; exec sleep 999'")?;
+    let has_last_line = "shoal service logs -n 1 gone | grep 50000";
+    host.wait_sh("the last line", TIMEOUT, has_last_line)?;
+    cluster.ok("service scale gone=0")?;
+    let is_saved = "test -z \"$(docker ps -aq -f name=gone.1; shoal service ps -q gone)\" && \
+                    shoal service logs --since 1h --grep '^50000$' gone | grep -Fx 'gone.1@h1 | 50000'";
+    host.wait_sh("the saved log", TIMEOUT, is_saved)?;
+    assert_eq!(host.sh("shoal service logs --raw gone | wc -l")?.trim(), "50000");
+    cluster.ok("service rm gone").map(drop)
 }
 
 /// `shoal run` passes on the task's output and exit code, and removes the service afterwards.

@@ -63,6 +63,7 @@ mod tests {
         ]
         .map(|(time_ns, stderr)| LogLine {
             task: String::new(),
+            label: None,
             stderr,
             time_ns,
             line: Vec::new(),

@@ -34,6 +34,8 @@ pub struct RollbackOptions {
 pub struct LogLine {
     /// The task ID.
     pub task: String,
+    /// The name of a task that the cluster no longer lists, such as `web.1@h2`.
+    pub label: Option<String>,
     /// Whether the line was written to standard error.
     pub stderr: bool,
     /// Nanoseconds since the Unix epoch.
@@ -53,6 +55,8 @@ pub struct LogGap {
     pub is_unreachable: bool,
     /// Whether a part of the same log was received.
     pub is_partial: bool,
+    /// Whether only the saved logs of removed tasks are affected.
+    pub is_of_removed_tasks: bool,
 }
 
 /// The result of looking up an image tag in its registry.
@@ -388,11 +392,13 @@ impl ClusterClient {
                     message: line.missing,
                     is_unreachable: line.node_unreachable,
                     is_partial: line.incomplete,
+                    is_of_removed_tasks: line.of_removed_tasks,
                 }
                 .into());
             }
             Ok(LogLine {
                 task: line.task_id,
+                label: line.of_removed_tasks.then_some(line.task_label),
                 stderr: line.stderr,
                 time_ns: line.time_ns,
                 line: line.line,

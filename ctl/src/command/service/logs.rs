@@ -213,7 +213,7 @@ impl<'a> LogPrinter<'a> {
                     let gap: LogGap = error.downcast()?;
                     has_unreachable_node |= gap.is_unreachable;
                     has_partial_log |= gap.is_partial;
-                    unreadable += 1;
+                    unreadable += usize::from(!gap.is_of_removed_tasks);
                     warn(&[gap.message]);
                     continue;
                 }
@@ -232,7 +232,7 @@ impl<'a> LogPrinter<'a> {
             if !self.cursor.advance(&line) || !self.passes_filter(&line) {
                 continue;
             }
-            if !self.flags.raw && !self.names.contains_key(&line.task) {
+            if !self.flags.raw && line.label.is_none() && !self.names.contains_key(&line.task) {
                 self.names
                     .extend(fetch_task_names(cluster, requested, &line.task).await);
                 // If the name is unknown, use the ID, so that the lookup is not repeated for every line.
@@ -304,7 +304,8 @@ impl<'a> LogPrinter<'a> {
         if self.flags.raw {
             return stamp;
         }
-        let name = self.names.get(&line.task).unwrap_or(&line.task);
+        let name = line.label.as_ref().or_else(|| self.names.get(&line.task));
+        let name = name.unwrap_or(&line.task);
         if !self.colours_names {
             return format!("{name} | {stamp}");
         }
@@ -378,6 +379,7 @@ mod tests {
         for (task, text, is_partial) in lines {
             let line = LogLine {
                 task: (*task).to_owned(),
+                label: None,
                 stderr: false,
                 time_ns: 1_000_000_000,
                 line: text.as_bytes().to_vec(),

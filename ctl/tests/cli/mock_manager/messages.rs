@@ -338,6 +338,22 @@ fn bridge_driver_gets_a_note_that_strict_accepts() {
 }
 
 #[tokio::test]
+async fn logs_only_warn_about_removed_tasks() {
+    let notice = wire::LogLine {
+        missing: "any logs of removed tasks on h3 are omitted".to_owned(),
+        of_removed_tasks: true,
+        ..wire::LogLine::default()
+    };
+    let output = run("service logs shop_api", move |method| match method {
+        "ReadServiceLogs" => Ok(notice.encode_to_vec()),
+        _ => Ok(Vec::new()),
+    })
+    .await;
+    assert_prints(&output, "removed tasks on h3");
+    assert!(output.status.success());
+}
+
+#[tokio::test]
 async fn logs_fail_if_a_stream_is_cut() {
     let notice = wire::LogLine {
         missing: "the output of task shop_api.1 is incomplete".to_owned(),
