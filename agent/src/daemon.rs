@@ -21,7 +21,7 @@ pub mod shutdown;
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use shoal_daemon::args::label_map;
 use shoal_daemon::command::{
@@ -51,7 +51,7 @@ use crate::engine::{EngineError, support};
 use crate::log_archive;
 use crate::network::dns;
 use crate::network::kernel::KernelError;
-use crate::secrets::{SecretFiles, SecretsError};
+use crate::secrets::{SELINUX_STATUS, SecretFiles, SecretsError};
 use crate::task::store::StoreError;
 
 const MANAGER_ONLY_MESSAGE: &str =
@@ -142,7 +142,8 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
     let data_dir = args.host.data_dir.join("agent");
     make_dir(&data_dir)?;
     let lock = lock(&args.host.data_dir, DaemonKind::Agent)?;
-    let files = SecretFiles::new(&args.secrets_dir, data_dir.join("configs"));
+    let files = SecretFiles::new(&args.secrets_dir, data_dir.join("configs"))
+        .with_selinux(Path::new(SELINUX_STATUS).exists());
     files.prepare()?;
     let (state, state_rx) = watch::channel(unjoined_state());
     let path = &args.socket.socket;

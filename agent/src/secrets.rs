@@ -24,7 +24,7 @@ const TMPFS_MAGIC: u64 = 0x0102_1994;
 /// The `statfs` file system type of ramfs.
 const RAMFS_MAGIC: u64 = 0x8584_58f6;
 /// A file that exists while SELinux is enabled, whether or not it is enforcing.
-const SELINUX_STATUS: &str = "/sys/fs/selinux/enforce";
+pub(crate) const SELINUX_STATUS: &str = "/sys/fs/selinux/enforce";
 const SELINUX_ATTRIBUTE: &str = "security.selinux";
 /// The SELinux label of a file that any container may read. Docker's mount option `z` sets the same.
 const CONTAINER_LABEL: &[u8] = b"system_u:object_r:container_file_t:s0";
@@ -89,8 +89,14 @@ impl SecretFiles {
         Self {
             secrets: secrets.into(),
             configs: configs.into(),
-            has_selinux: Path::new(SELINUX_STATUS).exists(),
+            has_selinux: false,
         }
+    }
+
+    /// Sets whether new files get the SELinux label of containers.
+    #[must_use]
+    pub fn with_selinux(self, has_selinux: bool) -> Self {
+        Self { has_selinux, ..self }
     }
 
     /// Creates both directories and mounts a tmpfs on the secrets directory, unless it is already in memory,
@@ -260,10 +266,9 @@ mod tests {
     use std::collections::BTreeSet;
     use std::os::unix::fs::MetadataExt as _;
 
-    use rustix::fs::{XattrFlags, getxattr, setxattr};
     use shoal_proto::spec::container::FileTarget;
 
-    use super::{CONTAINER_LABEL, FileKind, NewFile, SELINUX_ATTRIBUTE, SecretFiles, lookup_id};
+    use super::{FileKind, NewFile, SecretFiles, lookup_id};
     use crate::testing::task_id;
 
     #[test]
@@ -299,42 +304,6 @@ mod tests {
             BTreeSet::from([task_id(1)])
         );
         assert!(!paths[0].exists() && !paths[1].exists());
-    }
-
-    #[test]
-    fn labels_secrets_and_configs_for_selinux() {
-        let dir = tempfile::tempdir().unwrap();
-        // Without SELinux, only root may set the attribute.
-        if setxattr(
-            dir.path(),
-            SELINUX_ATTRIBUTE,
-            CONTAINER_LABEL,
-            XattrFlags::empty(),
-        )
-        .is_err()
-        {
-            return;
-        }
-        let files = SecretFiles {
-            has_selinux: true,
-            ..SecretFiles::new(dir.path().join("secrets"), dir.path().join("configs"))
-        };
-        let target = FileTarget {
-            path: "x".into(),
-            uid: rustix::process::getuid().as_raw().to_string(),
-            gid: rustix::process::getgid().as_raw().to_string(),
-            mode: 0o444,
-        };
-        let both = [FileKind::Secret, FileKind::Config].map(|kind| NewFile {
-            kind,
-            target: &target,
-            bytes: b"text",
-        });
-        for path in files.write(task_id(1), &both).unwrap() {
-            let mut label = [0_u8; 64];
-            getxattr(&path, SELINUX_ATTRIBUTE, &mut label[..]).unwrap();
-            assert!(label.starts_with(CONTAINER_LABEL), "{path:?}");
-        }
     }
 
     #[test]

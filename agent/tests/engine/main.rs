@@ -12,5 +12,6 @@ mod mounts;
 mod network;
 mod node;
 mod pull;
+mod selinux;
 mod usage;
 mod volumes;
