@@ -3,7 +3,7 @@
 
 use shoal_core::ops::access::{Permissions, Permitted};
 use shoal_core::ops::registry;
-use shoal_core::state::predicates::is_lost;
+use shoal_core::state::predicates::{is_engine_silent, is_lost};
 use shoal_core::state::{State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::object::Meta;
@@ -156,7 +156,7 @@ pub(super) async fn resolve_image(
     let query = ImageQuery::new(&state, deployer, request.image, request.credential);
     let nodes = state
         .nodes()
-        .filter(|node| !is_lost(node))
+        .filter(|node| !is_lost(node) && !is_engine_silent(node))
         .map(|node| node.id)
         .filter(|node| api.dispatcher.sessions.is_open(*node));
     let mut warning = "no connected node is available to query the registry".to_owned();
