@@ -77,6 +77,8 @@ struct LiveState {
     confirmed_at: Timestamp,
     /// The reason why no mirror is running.
     outage: Option<anyhow::Error>,
+    /// The last denial of a mirror. It outlasts other outages, and ends when a mirror runs again.
+    denial: Option<String>,
 }
 
 impl LiveCluster {
@@ -105,6 +107,7 @@ impl LiveCluster {
             confirmed_at: Timestamp::from_ms(now.as_ms().saturating_sub(snapshot.status.age_ms)),
             snapshot: Rc::new(snapshot),
             outage,
+            denial: None,
         };
         let live = Self {
             state: Rc::new(RefCell::new(state)),
@@ -149,6 +152,14 @@ impl LiveCluster {
             None => return None,
         };
         Some(Staleness { reason, age_ms })
+    }
+
+    /// Fails if the managers deny the operator's access. Pages must then show nothing that was read earlier.
+    pub(crate) fn check_access(&self) -> Result<()> {
+        match &self.state.borrow().denial {
+            Some(denial) => Err(ExitError::with(Exit::Denied, denial.as_str())),
+            None => Ok(()),
+        }
     }
 
     /// Returns the result of `read`, which runs again only after a change. During an outage or a slow read, it
@@ -254,9 +265,8 @@ impl LiveCluster {
                 Ok(opened) => mirror = Some(opened),
                 Err(error) if exit::from_error(&error) == Exit::Denied => {
                     denials += 1;
-                    self.report_outage(anyhow::anyhow!(
-                        "{error:#}; restart `shoal ui` once you have access"
-                    ));
+                    let message = format!("{error:#}; restart `shoal ui` once you have access");
+                    self.report_outage(ExitError::with(Exit::Denied, message));
                 }
                 Err(error) => self.report_outage(error),
             }
@@ -264,6 +274,10 @@ impl LiveCluster {
     }
 
     fn report_outage(&self, error: anyhow::Error) {
+        if exit::from_error(&error) == Exit::Denied {
+            self.cache.clear();
+            self.state.borrow_mut().denial = Some(format!("{error:#}"));
+        }
         self.state.borrow_mut().outage = Some(error);
         self.notify();
     }
@@ -271,6 +285,7 @@ impl LiveCluster {
     /// Publishes the mirror's changes until it fails.
     async fn follow(&self, mut mirror: ClusterMirror) -> anyhow::Error {
         self.state.borrow_mut().outage = None;
+        self.state.borrow_mut().denial = None;
         loop {
             self.state.borrow_mut().confirmed_at = mirror.confirmed_at();
             match mirror.advance().await {

@@ -122,6 +122,7 @@ impl Page {
         live: &LiveCluster,
         usage: &UsageHistory,
     ) -> anyhow::Result<RenderedPage> {
+        live.check_access()?;
         let (title, html) = match self {
             Self::Overview => ("Overview", overview::render(live).await),
             Self::Services { search } => ("Services", services::render(&live.snapshot(), search)),

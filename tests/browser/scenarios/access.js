@@ -126,6 +126,13 @@ export async function rolesLimitTheSettingsAndTheOutputOfATask(workstation) {
     await tab.sees("#routes", /shop.example.com.*shop_web/s);
     await tab.visit("/nodes/h2");
     await tab.sees("#host table", /Memory\s*[1-9].*disk\s*[1-9]/s);
+
+    if (role !== "deployer") continue;
+    await tab.visit("/services/vault?values=shown");
+    await tab.sees("#settings", "4711");
+    await shoal("operator revoke vault-deployer");
+    await tab.sees("#page-error");
+    await tab.seesCount("#settings, #logs", 0);
   }
   await shoal("service rm vault");
 }

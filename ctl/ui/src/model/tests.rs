@@ -19,6 +19,8 @@ use tonic::server::{Grpc, NamedService};
 use tonic_prost::ProstCodec;
 
 use super::*;
+use crate::page::Page;
+use crate::usage::UsageHistory;
 
 #[derive(Clone, Default)]
 struct WatchedManager(Arc<Mutex<WatchedState>>);
@@ -27,6 +29,7 @@ struct WatchedManager(Arc<Mutex<WatchedState>>);
 struct WatchedState {
     index: u64,
     quorum_lost: bool,
+    is_revoked: bool,
     role: &'static str,
     tasks: Vec<wire::TaskRow>,
     watch: Option<mpsc::UnboundedSender<Result<wire::WatchEvent, Status>>>,
@@ -102,6 +105,7 @@ impl tower::Service<http::Request<Body>> for WatchedManager {
             state.lists.push(method.clone());
         }
         match method.as_str() {
+            _ if state.is_revoked => Box::pin(ready(Ok(Status::permission_denied("revoked").into_http()))),
             "Watch" => {
                 let (sender, events) = mpsc::unbounded_channel();
                 state.watch = Some(sender);
@@ -262,6 +266,26 @@ async fn reports_the_age_of_its_data_without_a_quorum() {
         manager.state().watch = None;
         until(&live, |now| now.status.quorum_lost).await;
         assert_eq!(live.staleness().unwrap().reason, "no quorum");
+    };
+    manager.run(test).await;
+}
+
+#[tokio::test]
+async fn shows_no_page_and_keeps_no_value_after_a_revocation() {
+    let manager = WatchedManager::default();
+    let test = async |live: LiveCluster| {
+        let usage = UsageHistory::start(&live);
+        live.cache.store("key", async { Ok(1_u8) }).await;
+        manager.state().is_revoked = true;
+        until(&live, |_| live.check_access().is_err()).await;
+        let page = Page::Overview;
+        let error = Box::pin(page.render(&live, &usage)).await.unwrap_err();
+        assert!(error.to_string().starts_with("revoked"), "{error}");
+        assert_eq!(live.cache.last_value::<u8>("key"), None);
+
+        // The managers also end the watch of an operator whose rights are only reduced.
+        manager.state().is_revoked = false;
+        until(&live, |_| live.check_access().is_ok()).await;
     };
     manager.run(test).await;
 }
