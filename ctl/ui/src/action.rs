@@ -13,6 +13,7 @@ mod call;
 mod offer;
 mod preview;
 mod request;
+mod rollback;
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 pub(super) use self::offer::{ActionButtons, for_node, for_service, for_stack, for_stack_revision};
+pub(super) use self::rollback::undoing_revision;
 use shoal_client::api::{ClusterClient, ConflictRetry, OperatorRow};
 use shoal_client::exit::{self, Exit, ExitError};
 

@@ -12,6 +12,7 @@ use shoal_proto::spec::schedule::Overlap;
 
 use super::call::ActionCall;
 use super::request::ActionTarget;
+use super::rollback::undoing_revision;
 use crate::model::Snapshot;
 
 /// One form for each action on an object. Renders nothing if there is none.
@@ -117,9 +118,10 @@ pub(super) fn stack_calls(stack: &Stack, services: &[ServiceRow]) -> Vec<ActionC
         && any(|service| service_calls(service).contains(&ActionCall::Restart))
         && !any(blocks_restart);
     let restored = stack.revisions.last().and_then(|newest| newest.restores);
-    let can_roll_back = stack
-        .default_rollback_target()
-        .is_some_and(|target| Some(target.number) != restored);
+    // A revision that a rollback has undone is offered only in its row of the history.
+    let can_roll_back = stack.default_rollback_target().is_some_and(|target| {
+        Some(target.number) != restored && undoing_revision(stack, target.number).is_none()
+    });
     let calls = [
         (any(can_promote), ActionCall::PromoteStack),
         (any(is_releasing), ActionCall::AbortStack),

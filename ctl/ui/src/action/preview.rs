@@ -16,12 +16,13 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::service::{Service, ServiceSpec};
+use shoal_proto::object::stack::StackRevision;
 use shoal_proto::object::update::RolloutDirection;
 use shoal_text::words::{count_of, short_digests};
 
 use super::call::{ActionCall, rollback_to, with_jobs_to};
-use super::offer;
 use super::request::{ActionRequest, ActionTarget, Verb};
+use super::{offer, rollback};
 use crate::values::Values;
 
 const SETTINGS_STAY: &str =
@@ -129,6 +130,13 @@ async fn plan_stack(
             plan.warnings.extend(failure.map(|(service, reason)| {
                 format!("This revision failed when it was deployed, in {service}: {reason}")
             }));
+            if let Some(number) = rollback::undoing_revision(&stack, to) {
+                plan.warnings.push(format!(
+                    "Revision {to} was undone by the rollback in revision {number}. This brings it back."
+                ));
+            } else if let Some(target) = target {
+                plan.warn_of_removed_versions(cluster, target, &rows).await?;
+            }
         }
         ActionCall::RestartStack => {
             for row in &rows {
@@ -379,6 +387,31 @@ impl ActionPlan {
         self.warnings
             .push("The earlier version of each changed job runs again.".to_owned());
         with_jobs
+    }
+
+    /// Warns of each service to which `target` returns the version that its own last rollback removed.
+    async fn warn_of_removed_versions(
+        &mut self,
+        cluster: &mut ClusterClient,
+        target: &StackRevision,
+        rows: &[ServiceRow],
+    ) -> anyhow::Result<()> {
+        let skips_jobs = matches!(self.call, ActionCall::RollBackStack(_));
+        for service in rows.iter().map(|row| &row.service) {
+            let is_skipped =
+                skips_jobs && service.settings.mode.is_job() && service.settings.schedule.is_none();
+            if !is_skipped
+                && rollback::removed_revision(service).is_some()
+                && let Some(id) = target.services.get(&service.id)
+                && rollback::brings_back(service, &cluster.revisions(&service.name).await?, *id)
+            {
+                self.warnings.push(format!(
+                    "This brings back the version of {} that its last rollback removed.",
+                    service.name
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn roll_back_stack(&mut self, dry_run: DeployResult) {

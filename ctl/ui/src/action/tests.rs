@@ -190,6 +190,42 @@ async fn a_second_rollback_warns_or_is_not_offered() {
     assert_eq!(offer::stack_calls(&stack, &[]), []);
 }
 
+#[tokio::test]
+async fn a_stack_returns_to_an_undone_revision_only_by_choice_and_with_a_warning() {
+    let mut mock = MockCluster::start(|state| (state.stack_revisions, state.restores) = (3, Some(1))).await;
+    let stack = mock.client.stack("shop").await.unwrap();
+    assert_eq!(offer::stack_calls(&stack, &[]), []);
+    for (to, is_undone) in [(1, false), (2, true)] {
+        let dialog = mock.show(&format!("rollback&stack=shop&to={to}")).await.unwrap();
+        assert_eq!(
+            dialog.contains("undone by the rollback in revision 3"),
+            is_undone,
+            "{dialog}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_stack_warns_of_an_image_that_a_service_has_rolled_back() {
+    // The service was restarted with `api:2`, and then rolled back.
+    let mock = MockCluster::start(|state| {
+        state.update();
+        state.images.extend(["api:2", "api:1"]);
+        (state.stack_revisions, state.service.revision) = (3, revision_id(4));
+        let rollout = state.service.rollout.as_mut().unwrap();
+        (rollout.direction, rollout.from) = (RolloutDirection::Rollback, revision_id(3));
+    })
+    .await;
+    for (to, is_removed) in [(1, false), (2, true)] {
+        let dialog = mock.show(&format!("rollback&stack=shop&to={to}")).await.unwrap();
+        assert_eq!(
+            dialog.contains("brings back the version of shop_api"),
+            is_removed,
+            "{dialog}"
+        );
+    }
+}
+
 #[test]
 fn commands_quote_odd_names() {
     for name in ["-h1", "ann's $(host)"] {

@@ -94,12 +94,39 @@ fn hidden_changes(old: &StackRevisionDetail, new: &StackRevisionDetail) -> Vec<P
     plan::between_revisions(&old, &new)
 }
 
+/// Returns the revision that the services run, and a cell with its number and the rollback that led to it. If only some
+/// services were rolled back, that is the newest revision.
+pub(super) fn current_revision<'a>(
+    stack: &'a Stack,
+    services: &[ServiceRow],
+) -> Option<(&'a StackRevision, Cell)> {
+    let newest = stack.revisions.last()?;
+    let running = running_revision(stack, services);
+    let running = stack
+        .revisions
+        .iter()
+        .find(|revision| Some(revision.number) == running);
+    let note = match running {
+        None => "partly rolled back".to_owned(),
+        Some(older) if older.number != newest.number => format!("revision {} was rolled back", newest.number),
+        Some(_) if newest.restores.is_some() => action_label(newest),
+        Some(_) => String::new(),
+    };
+    let current = running.unwrap_or(newest);
+    Some((current, Cell::text(current.number).with_note(&note)))
+}
+
 pub(super) fn revision_table(snapshot: &Snapshot, row: &StackRow, services: &[ServiceRow]) -> TableSection {
     let stack = &row.stack;
     let (running, path) = (running_revision(stack, services), path_of("stack", &stack.name));
     let rows = stack.revisions.iter().enumerate().rev().map(|(index, revision)| {
         let number = revision.number;
-        let marker = if running == Some(number) { " (current)" } else { "" };
+        let marker = match running {
+            Some(running) if running == number => " (current)",
+            None if index + 1 == stack.revisions.len() => " (partly current)",
+            _ => "",
+        };
+        let undone = action::undoing_revision(stack, number).map(|by| format!("undone by revision {by}"));
         let changes = stack.revisions[..index].last().map(|previous| {
             let from = previous.number;
             Cell::link(
@@ -108,7 +135,7 @@ pub(super) fn revision_table(snapshot: &Snapshot, row: &StackRow, services: &[Se
             )
         });
         let cells = [
-            Cell::text(format!("{number}{marker}")),
+            Cell::text(format!("{number}{marker}")).with_note(&text_or_empty(undone)),
             status(snapshot, stack, revision),
             Cell::time(revision.created_at),
             Cell::text(&revision.deployed_by),

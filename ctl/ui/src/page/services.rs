@@ -5,9 +5,10 @@ use std::cmp::Reverse;
 use askama::Template;
 use shoal_client::api::{ServiceRow, StackRow};
 use shoal_client::view::service::{list_item, replicas_label};
-use shoal_text::words::{natural_cmp, text_or_empty};
+use shoal_text::words::natural_cmp;
 
 use super::cell::Cell;
+use super::revisions::current_revision;
 use super::rollout::rollout_status;
 use super::table::TableSection;
 use crate::model::Snapshot;
@@ -32,7 +33,7 @@ pub(super) fn render(snapshot: &Snapshot, search: &str) -> askama::Result<String
         .filter(|row| is_match(&row.service.name) || is_match(&row.image));
     let page = ServicesPage {
         search,
-        stacks: stack_table(stacks.collect()),
+        stacks: stack_table(stacks.collect(), &snapshot.services),
         services: service_table(services.collect()).if_empty(match search {
             "" => "No services yet. Run `shoal deploy` in a directory with a Compose file.",
             _ => "No service has this text in its name or image.",
@@ -41,21 +42,20 @@ pub(super) fn render(snapshot: &Snapshot, search: &str) -> askama::Result<String
     page.render()
 }
 
-fn stack_table(mut stacks: Vec<&StackRow>) -> TableSection {
+fn stack_table(mut stacks: Vec<&StackRow>, services: &[ServiceRow]) -> TableSection {
     stacks.sort_by_key(|row| Reverse(row.health.state));
     let rows = stacks.iter().map(|row| {
-        let latest = row.stack.revisions.last();
-        let drift = if row.drifted_services.is_empty() {
-            ""
-        } else {
-            "changed by hand"
+        let (current, number) = current_revision(&row.stack, services).unzip();
+        let number = match row.drifted_services.is_empty() {
+            true => number.unwrap_or_default(),
+            false => number.unwrap_or_default().with_note("changed by hand"),
         };
         let cells = [
             Cell::object("stack", &row.stack.name),
             Cell::health(&row.health),
             Cell::text(row.services),
-            Cell::text(text_or_empty(latest.map(|revision| revision.number))).with_note(drift),
-            Cell::time(latest.map(|revision| revision.created_at)),
+            number,
+            Cell::time(current.map(|revision| revision.created_at)),
         ];
         (row.stack.id.to_string(), cells)
     });

@@ -11,7 +11,7 @@ use shoal_text::words::text_or_empty;
 
 use super::cell::{Cell, name_nodes};
 use super::header::PageHeader;
-use super::revisions::{DiffSection, revision_table};
+use super::revisions::{DiffSection, current_revision, revision_table};
 use super::services::service_table;
 use super::table::TableSection;
 use super::{PageQuery, render_missing};
@@ -57,10 +57,10 @@ pub(super) async fn render(live: &LiveCluster, name: &str, query: &PageQuery) ->
 
 fn header(snapshot: &Snapshot, row: &StackRow) -> PageHeader {
     let mut facts = Vec::new();
-    if let Some(latest) = row.stack.revisions.last() {
-        facts.push(("Revision", Cell::text(latest.number)));
-        facts.push(("Deployed", Cell::time(latest.created_at)));
-        facts.push(("By", Cell::text(&latest.deployed_by)));
+    if let Some((current, number)) = current_revision(&row.stack, &snapshot.services) {
+        facts.push(("Revision", number));
+        facts.push(("Deployed", Cell::time(current.created_at)));
+        facts.push(("By", Cell::text(&current.deployed_by)));
     }
     let drift = Cell::text(row.drifted_services.join(", "));
     facts.push((

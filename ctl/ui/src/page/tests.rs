@@ -8,10 +8,10 @@ use shoal_client::api::backup_target::BackupSeriesRow;
 use shoal_client::api::usage::HostUsage;
 use shoal_client::api::volume::VolumeRow;
 use shoal_client::api::why::{Explanation, Fix};
-use shoal_client::api::{ClusterStatus, NodeRow, ServiceRow, SpecNames, TaskRow};
+use shoal_client::api::{ClusterStatus, NodeRow, ServiceRow, SpecNames, StackRow, TaskRow};
 use shoal_client::view::service::{list_item, replicas_label};
 use shoal_client::view::task::error_text;
-use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId, VolumeId};
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId, VolumeId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::backup::BackupSuccess;
 use shoal_proto::object::health::{Health, HealthState, Problem};
@@ -19,14 +19,16 @@ use shoal_proto::object::node::{Node, NodeDescription};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{SchedulingMode, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
+use shoal_proto::object::stack::{Stack, StackRevision};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
-use shoal_proto::object::update::Approval;
+use shoal_proto::object::update::{Approval, RolloutDirection};
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use super::cell::path_of;
 use super::overview::OverviewPage;
 use super::problem::ProblemCard;
+use super::revisions::{current_revision, revision_table};
 use super::rollout::RolloutSection;
 use super::settings::SettingsSection;
 use super::table::TableSection;
@@ -156,6 +158,37 @@ fn task_row(number: u128, node: u128) -> TaskRow {
         progress: String::new(),
         host_ports: Vec::new(),
         role: Default::default(),
+    }
+}
+
+/// Returns a stack whose revisions restore these, and give `web0` the revision of their own number.
+fn stack_row(restores: &[Option<u64>]) -> StackRow {
+    let revisions = restores
+        .iter()
+        .zip(1_u64..)
+        .map(|(restores, number)| StackRevision {
+            number,
+            created_at: EPOCH,
+            deployed_by: "ann".to_owned(),
+            services: [(ServiceId::new(EPOCH, 0), RevisionId::new(EPOCH, number.into()))].into(),
+            settings: Default::default(),
+            names: Default::default(),
+            restores: *restores,
+            on_failure: Default::default(),
+            outcome: None,
+            commit: None,
+        });
+    StackRow {
+        stack: Stack {
+            id: StackId::new(EPOCH, 1),
+            meta: Meta::default(),
+            name: "shop".to_owned(),
+            revisions: revisions.collect(),
+            removed_at: None,
+        },
+        services: 1,
+        health: Health::default(),
+        drifted_services: Vec::new(),
     }
 }
 
@@ -292,6 +325,28 @@ fn a_task_on_a_lost_node_is_not_shown_as_running() {
         ],
     );
     assert_in_order(&ended.to_string(), &["web0.3", ">failed<"]);
+}
+
+#[test]
+fn a_stack_shows_the_revision_that_runs_and_the_undone_ones() {
+    let mut service = service_row(0);
+    let rollout = service.service.rollout.as_mut().unwrap();
+    (rollout.direction, rollout.from) = (RolloutDirection::Rollback, RevisionId::new(EPOCH, 2));
+    let row = stack_row(&[None, None]);
+    let (current, cell) = current_revision(&row.stack, &[service]).unwrap();
+    assert_eq!(current.number, 1);
+    assert_in_order(&cell.to_string(), &["1", "revision 2 was rolled back"]);
+
+    let html = revision_table(&cluster(1, 0), &stack_row(&[None, None, Some(1)]), &[]).to_string();
+    assert_in_order(
+        &html,
+        &[
+            "3 (current)",
+            "data-key=\"2\"",
+            "undone by revision 3",
+            "data-key=\"1\"",
+        ],
+    );
 }
 
 #[test]

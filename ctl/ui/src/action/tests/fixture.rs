@@ -36,6 +36,10 @@ pub(super) struct MockState {
     pub(super) lacks_standby: bool,
     pub(super) node: Node,
     pub(super) stack_revisions: u64,
+    /// The revision that the stack's newest one restores.
+    pub(super) restores: Option<u64>,
+    /// The image of each of the service's revisions. One that repeats an image is a restart.
+    pub(super) images: Vec<&'static str>,
     pub(super) deploy_outcome: Option<DeployOutcome>,
     /// The simulated result of a drain for the service's task.
     pub(super) drain_result: &'static str,
@@ -59,6 +63,8 @@ impl MockState {
             },
             lacks_standby: false,
             stack_revisions: 2,
+            restores: None,
+            images: vec!["api:1", "api:2"],
             deploy_outcome: None,
             drain_result: "moves",
             failure: None,
@@ -112,13 +118,15 @@ impl MockState {
 
     fn revision(&self, number: u64) -> wire::Revision {
         let mut template = TaskTemplate::default();
-        template.container.image = format!("api:{number}");
+        let (image, earlier) = self.images[..number as usize].split_last().unwrap();
+        template.container.image = (*image).to_owned();
+        template.force_update = earlier.iter().filter(|other| *other == image).count() as u64;
         wire::Revision::from(&Revision {
             id: revision_id(number),
             meta: Default::default(),
             service: self.service.id,
             number,
-            digest: Digest::of(template.container.image.as_bytes()),
+            digest: Digest::of(format!("{image} {}", template.force_update).as_bytes()),
             template: Arc::new(template),
         })
     }
@@ -151,8 +159,10 @@ impl MockState {
         };
         let history = (1..=self.stack_revisions).map(|number| StackRevision {
             outcome: self.deploy_outcome.clone(),
+            restores: self.restores.filter(|_| number == self.stack_revisions),
             ..responses::revision(number, number.into())
         });
+        let newest = self.images.len() as u64;
         Ok(match method {
             "GetClusterStatus" => wire::ClusterStatus {
                 level: shoal_proto::level::CURRENT.into(),
@@ -161,7 +171,7 @@ impl MockState {
             .encode_to_vec(),
             "GetService" => wire::ServiceDetail {
                 row: Some(row),
-                revision: Some(self.revision(2)),
+                revision: Some(self.revision(newest)),
                 ..Default::default()
             }
             .encode_to_vec(),
@@ -171,7 +181,7 @@ impl MockState {
             }
             .encode_to_vec(),
             "ListRevisions" => wire::ListRevisionsResponse {
-                revisions: vec![self.revision(1), self.revision(2)],
+                revisions: (1..=newest).map(|number| self.revision(number)).collect(),
             }
             .encode_to_vec(),
             "Simulate" => wire::Simulation {
