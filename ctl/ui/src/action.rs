@@ -21,8 +21,10 @@ use askama::Template;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-pub(super) use self::offer::{ActionButtons, for_node, for_service, for_stack, for_stack_revision};
-pub(super) use self::rollback::undoing_revision;
+pub(super) use self::offer::{
+    ActionButtons, for_node, for_service, for_service_revision, for_stack, for_stack_revision,
+};
+pub(super) use self::rollback::{removed_revision, undoing_revision};
 use shoal_client::api::{ClusterClient, ConflictRetry, OperatorRow};
 use shoal_client::exit::{self, Exit, ExitError};
 

@@ -15,6 +15,7 @@ mod resources;
 mod revisions;
 mod rollout;
 mod service;
+mod service_history;
 mod services;
 mod settings;
 mod stack;

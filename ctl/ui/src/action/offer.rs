@@ -55,6 +55,11 @@ pub(crate) fn for_service(snapshot: &Snapshot, row: &ServiceRow) -> ActionButton
     ActionButtons::permitted(&snapshot.operator, ActionTarget::Service, name, &row.stack, calls)
 }
 
+pub(crate) fn for_service_revision(snapshot: &Snapshot, row: &ServiceRow, number: u64) -> ActionButtons {
+    let (name, calls) = (&row.service.name, service_revision_calls(&row.service, number));
+    ActionButtons::permitted(&snapshot.operator, ActionTarget::Service, name, &row.stack, calls)
+}
+
 pub(crate) fn for_stack(snapshot: &Snapshot, row: &StackRow) -> ActionButtons {
     let (name, calls) = (&row.stack.name, stack_calls(&row.stack, &snapshot.services));
     ActionButtons::permitted(&snapshot.operator, ActionTarget::Stack, name, name, calls)
@@ -102,6 +107,13 @@ pub(super) fn service_calls(service: &Service) -> Vec<ActionCall> {
         (service.previous_revision.is_some(), ActionCall::RollBack(0)),
     ];
     applicable(service.removed_at.is_none(), &calls)
+}
+
+pub(super) fn service_revision_calls(service: &Service, number: u64) -> Vec<ActionCall> {
+    applicable(
+        service.removed_at.is_none(),
+        &[(true, ActionCall::RollBack(number))],
+    )
 }
 
 fn blocks_restart(service: &Service) -> bool {

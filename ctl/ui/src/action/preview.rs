@@ -5,7 +5,6 @@
 
 use std::fmt::Debug;
 
-use anyhow::Context as _;
 use shoal_client::api::simulate::TaskOutcome;
 use shoal_client::api::{ClusterClient, DeployResult, OperatorRow, ServiceDetail, ServiceRow, SpecNames};
 use shoal_client::exit::{self, Exit, ExitError};
@@ -13,7 +12,6 @@ use shoal_client::plan::interruption::Replacement;
 use shoal_client::plan::{self, PlannedChange, from_deployment, interruption};
 use shoal_client::view;
 use shoal_proto::digest::Digest;
-use shoal_proto::id::RevisionId;
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::service::{Service, ServiceSpec};
 use shoal_proto::object::stack::StackRevision;
@@ -73,7 +71,11 @@ async fn plan_service(
 ) -> anyhow::Result<ActionPlan> {
     let detail = cluster.service(&request.name).await?;
     let (service, stack) = (&detail.row.service, &detail.row.stack);
-    let mut plan = ActionPlan::select(request, &service.name, &offer::service_calls(service))?;
+    let calls = match (request.verb, request.to) {
+        (Verb::RollBack, Some(number)) => offer::service_revision_calls(service, number),
+        _ => offer::service_calls(service),
+    };
+    let mut plan = ActionPlan::select(request, &service.name, &calls)?;
     plan.call.check_rights(operator, stack)?;
     plan.depend_on_spec(service);
     match plan.call {
@@ -309,20 +311,8 @@ impl ActionPlan {
     ) -> anyhow::Result<u64> {
         let (row, service) = (&detail.row, &detail.row.service);
         let name = &service.name;
-        let mut revisions = cluster.revisions(name).await?;
-        revisions.retain(|revision| revision.digest != detail.revision.digest);
-        let differs = |id: RevisionId| revisions.iter().any(|revision| revision.id == id);
-        let default = match self.call {
-            ActionCall::AbortRollout => service.abort_target(differs),
-            _ => service.default_rollback_target(differs),
-        };
-        let target = revisions.iter().find(|revision| match to {
-            Some(number) => revision.number == number,
-            None => Some(revision.id) == default,
-        });
-        let target = target.with_context(|| {
-            format!("the revision that {name} would return to is gone or equals its current one: see `shoal service history {name}`")
-        })?;
+        let revisions = cluster.revisions(name).await?;
+        let target = rollback::service_target(detail, &revisions, self.call, to)?;
         let after = ServiceSpec {
             template: (*target.template).clone(),
             ..detail.spec()
@@ -332,11 +322,12 @@ impl ActionPlan {
         let (from, to) = (detail.revision.number, target.number);
         self.effects
             .push(format!("{name} returns from revision {from} to revision {to}."));
-        if service
-            .rollout
-            .as_ref()
-            .is_some_and(|last| last.direction == RolloutDirection::Rollback && last.from == target.id)
-        {
+        if self.call.verb() == Verb::RollBack && rollback::is_same_version(target, &detail.revision) {
+            self.warnings.push(format!(
+                "Only a restart separates revision {to} from revision {from}. The service's page lists all revisions."
+            ));
+        }
+        if rollback::brings_back(service, &revisions, target.id) {
             self.warnings.push(format!(
                 "Revision {to} is the version that the last rollback removed. This brings it back."
             ));

@@ -138,6 +138,27 @@ async fn a_restart_leaves_the_order_and_the_failure_action_to_the_defaults() {
 }
 
 #[tokio::test]
+async fn a_rollback_reaches_the_image_before_a_restart() {
+    let mock = MockCluster::start(|state| {
+        state.images.push("api:2");
+        state.service.revision = revision_id(3);
+        state.service.good_revision = Some(revision_id(3));
+        state.service.previous_revision = Some(revision_id(2));
+    })
+    .await;
+    let dialog = mock.show("rollback&service=shop_api").await.unwrap();
+    assert!(dialog.contains("--to 1 shop_api"), "{dialog}");
+
+    // An abort can leave no previous revision.
+    mock.state.lock().unwrap().service.previous_revision = None;
+    let chosen = mock.show("rollback&service=shop_api&to=2").await.unwrap();
+    assert!(
+        chosen.contains("--to 2 shop_api") && chosen.contains("Only a restart"),
+        "{chosen}"
+    );
+}
+
+#[tokio::test]
 async fn a_rollback_offers_the_jobs_that_it_would_skip() {
     // The first dry run of a plan includes the jobs, and the second does not.
     let mock = MockCluster::start(|state| state.rollbacks = vec![Ok("rolled back"), Ok("unchanged")]).await;

@@ -10,6 +10,7 @@ use super::header::PageHeader;
 use super::problem::ProblemCard;
 use super::render_missing;
 use super::rollout::RolloutSection;
+use super::service_history::read_history;
 use super::settings::SettingsSection;
 use super::stack::read_routes;
 use super::table::TableSection;
@@ -30,6 +31,7 @@ struct ServicePage {
     plots: [Plot; 3],
     settings: SettingsSection,
     routes: TableSection,
+    history: TableSection,
     ended_tasks: TableSection,
 }
 
@@ -47,10 +49,11 @@ pub(super) async fn render(
             snapshot.services.iter().map(|row| &row.service.name),
         );
     };
-    let (problem, settings, routes) = futures::join!(
+    let (problem, settings, routes, history) = futures::join!(
         ProblemCard::read(live, "service", name, &row.status.health),
         SettingsSection::read(live, name, values),
         read_routes(live, vec![format!("service={name}")], std::slice::from_ref(row)),
+        read_history(live, &snapshot, row),
     );
     let (tasks, ended_tasks) = task_tables(
         &snapshot,
@@ -66,6 +69,7 @@ pub(super) async fn render(
         plots: [plot::cpu, plot::memory, plot::requests].map(|plot| plot(&samples, since)),
         settings,
         routes: routes.unwrap_or_default(),
+        history,
         ended_tasks,
     };
     page.render()

@@ -11,6 +11,7 @@ use shoal_client::api::why::{Explanation, Fix};
 use shoal_client::api::{ClusterStatus, NodeRow, ServiceRow, SpecNames, StackRow, TaskRow};
 use shoal_client::view::service::{list_item, replicas_label};
 use shoal_client::view::task::error_text;
+use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId, VolumeId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::backup::BackupSuccess;
@@ -18,7 +19,9 @@ use shoal_proto::object::health::{Health, HealthState, Problem};
 use shoal_proto::object::node::{Node, NodeDescription};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy};
-use shoal_proto::object::service::{SchedulingMode, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
+use shoal_proto::object::service::{
+    Revision, SchedulingMode, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate,
+};
 use shoal_proto::object::stack::{Stack, StackRevision};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::object::update::{Approval, RolloutDirection};
@@ -30,6 +33,7 @@ use super::overview::OverviewPage;
 use super::problem::ProblemCard;
 use super::revisions::{current_revision, revision_table};
 use super::rollout::RolloutSection;
+use super::service_history::history_table;
 use super::settings::SettingsSection;
 use super::table::TableSection;
 use super::tasks::{TaskOwner, task_tables};
@@ -307,6 +311,23 @@ fn a_large_cluster_has_small_pages_with_the_worst_first() {
         &[">web900<", ">web0<", "800 more not shown"],
     );
     assert_in_order(&services::render(&snapshot, "WEB999").unwrap(), &[">web999<"]);
+}
+
+#[test]
+fn a_service_offers_its_other_revisions() {
+    let mut snapshot = cluster(1, 1);
+    snapshot.operator.role = "admin".to_owned();
+    let revisions = [1_u8, 2].map(|number| Revision {
+        id: RevisionId::new(EPOCH, number.into()),
+        meta: Meta::default(),
+        service: ServiceId::new(EPOCH, 0),
+        number: number.into(),
+        digest: Digest::of(&[number]),
+        template: TaskTemplate::default().into(),
+    });
+    let html = history_table(&snapshot, &snapshot.services[0], &revisions).to_string();
+    assert_in_order(&html, &["2 (current)", "10 tasks", "Roll back to revision 1"]);
+    assert!(!html.contains("to revision 2"), "{html}");
 }
 
 #[test]
