@@ -1,4 +1,4 @@
-//! The dashboard's actions: scale, restart, roll back, promote, abort, drain, activate and run a job.
+//! The dashboard's actions: scale, restart, roll back, resume, promote, abort, drain, activate and run a job.
 //!
 //! ```text
 //! button ─► plan: read the object ─► dialog: effects, command, fingerprint

@@ -23,6 +23,9 @@ pub(super) enum ActionCall {
     Promote,
     AbortRelease,
     AbortRollout,
+    ResumeRollout,
+    /// Resumes a rollout that failures have paused, and discards those failures.
+    ContinueRollout,
     RunScheduledJob,
     /// Runs a job without a schedule again.
     RerunJob,
@@ -42,6 +45,7 @@ impl ActionCall {
             Self::Scale(_) => Verb::Scale,
             Self::Restart | Self::RestartStack => Verb::Restart,
             Self::RollBack(_) | Self::RollBackStack(_) | Self::RollBackStackAndJobs(_) => Verb::RollBack,
+            Self::ResumeRollout | Self::ContinueRollout => Verb::Resume,
             Self::Promote | Self::PromoteStack => Verb::Promote,
             Self::AbortRelease | Self::AbortRollout | Self::AbortStack => Verb::Abort,
             Self::RunScheduledJob | Self::RerunJob => Verb::Run,
@@ -67,7 +71,7 @@ impl ActionCall {
             Self::Restart | Self::RerunJob => "UpdateService",
             Self::RollBack(_) => "RollbackService",
             Self::Promote | Self::AbortRelease => "ControlServiceRelease",
-            Self::AbortRollout => "SteerService",
+            Self::AbortRollout | Self::ResumeRollout | Self::ContinueRollout => "SteerService",
             Self::RunScheduledJob => "SteerJob",
             Self::RestartStack => "RestartStack",
             Self::RollBackStack(_) | Self::RollBackStackAndJobs(_) => "RollbackStack",
@@ -109,6 +113,8 @@ impl ActionCall {
             Self::Promote => format!("service promote {name}"),
             Self::AbortRelease => format!("service abort {name}"),
             Self::AbortRollout => format!("service update --abort {name}"),
+            Self::ResumeRollout => format!("service update --resume {name}"),
+            Self::ContinueRollout => format!("service update --continue {name}"),
             Self::RunScheduledJob => format!("job run {name}"),
             Self::RestartStack => format!("stack restart {name}"),
             Self::RollBackStack(to) => format!("stack rollback --to {to} {name}"),
@@ -152,12 +158,9 @@ impl ActionCall {
                 cluster.update_service(detail, &spec, None).await?.warnings
             }
             Self::RollBack(to) => cluster.rollback_service(name, rollback_to(to)).await?.warnings,
-            Self::AbortRollout => {
-                cluster
-                    .control_rollout(name, RolloutAction::Abort)
-                    .await?
-                    .warnings
-            }
+            Self::AbortRollout => steer(cluster, name, RolloutAction::Abort).await?,
+            Self::ResumeRollout => steer(cluster, name, RolloutAction::Resume).await?,
+            Self::ContinueRollout => steer(cluster, name, RolloutAction::Continue).await?,
             Self::RunScheduledJob => {
                 cluster.steer_job(name, JobAction::Run).await?;
                 Vec::new()
@@ -179,6 +182,14 @@ impl ActionCall {
             Self::Activate => cluster.update_node(name, availability("active")).await?.warnings,
         })
     }
+}
+
+async fn steer(
+    cluster: &mut ClusterClient,
+    name: &str,
+    action: RolloutAction,
+) -> anyhow::Result<Vec<String>> {
+    Ok(cluster.control_rollout(name, action).await?.warnings)
 }
 
 pub(super) const fn rollback_to(to_revision: u64) -> RollbackOptions {

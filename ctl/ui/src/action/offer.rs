@@ -4,6 +4,7 @@ use askama::Template;
 use shoal_client::api::{NodeRow, OperatorRow, ServiceRow, StackRow};
 use shoal_client::restart::{check_has_tasks, check_not_paused};
 use shoal_proto::object::node::{Availability, Node};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::ReleasePhase;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::Stack;
@@ -90,7 +91,15 @@ pub(super) fn service_calls(service: &Service) -> Vec<ActionCall> {
     let settings = &service.settings;
     let (is_job, scale) = (settings.mode.is_job(), settings.mode.scale());
     let can_restart = !is_job && check_has_tasks("", service).is_ok() && !blocks_restart(service);
+    let rollout = service.rollout.as_ref();
+    let can_resume =
+        rollout.is_some_and(|it| it.state == RolloutState::Paused) && !service.awaits_promotion();
+    let has_failed = rollout
+        .and_then(|it| it.reason.as_ref())
+        .is_some_and(Reason::is_rollout_failure);
     let calls = [
+        (can_resume && !has_failed, ActionCall::ResumeRollout),
+        (can_resume && has_failed, ActionCall::ContinueRollout),
         (can_promote(service), ActionCall::Promote),
         (is_releasing(service), ActionCall::AbortRelease),
         (

@@ -16,7 +16,7 @@ use shoal_proto::object::job::JobState;
 use shoal_proto::object::service::{Service, ServiceSpec};
 use shoal_proto::object::stack::StackRevision;
 use shoal_proto::object::update::RolloutDirection;
-use shoal_text::words::{count_of, short_digests};
+use shoal_text::words::{count_of, short_digests, text_or_empty};
 
 use super::call::{ActionCall, rollback_to, with_jobs_to};
 use super::request::{ActionRequest, ActionTarget, Verb};
@@ -87,6 +87,7 @@ async fn plan_service(
             plan.restart(&detail);
         }
         ActionCall::RunScheduledJob => plan.run_job(&detail.row),
+        ActionCall::ResumeRollout | ActionCall::ContinueRollout => plan.resume(&detail.row),
         ActionCall::RollBack(_) => {
             plan.call = ActionCall::RollBack(plan.revert(cluster, &detail, request.to).await?);
             plan.effects.push(SETTINGS_STAY.to_owned());
@@ -282,6 +283,28 @@ impl ActionPlan {
                     "{name} has an unfinished update. The restart gives every task the new version."
                 ));
             }
+        }
+    }
+
+    fn resume(&mut self, row: &ServiceRow) {
+        let (name, Some(rollout)) = (&row.service.name, &row.service.rollout) else {
+            return;
+        };
+        // A later pause needs a new plan.
+        self.depend_on((rollout.ended_at, rollout.resumed_at, rollout.approval));
+        let kind = match rollout.direction {
+            RolloutDirection::Update => "update",
+            RolloutDirection::Rollback => "rollback",
+        };
+        self.effects.push(format!(
+            "The {kind} of {name} continues with the image {}.",
+            short_digests(&row.image)
+        ));
+        if self.call == ActionCall::ContinueRollout {
+            self.warnings.push(format!(
+                "Failures paused the {kind}, and more tasks may fail with this version: {}",
+                text_or_empty(rollout.reason.as_ref())
+            ));
         }
     }
 

@@ -12,6 +12,7 @@ pub(super) enum Verb {
     Scale,
     Restart,
     RollBack,
+    Resume,
     Promote,
     Abort,
     Drain,
@@ -20,10 +21,11 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Scale,
         Self::Restart,
         Self::RollBack,
+        Self::Resume,
         Self::Promote,
         Self::Abort,
         Self::Drain,
@@ -41,6 +43,7 @@ impl Verb {
             Self::Scale => "Scale",
             Self::Restart => "Restart",
             Self::RollBack => "Roll back",
+            Self::Resume => "Resume",
             Self::Promote => "Promote",
             Self::Abort => "Abort",
             Self::Drain => "Drain",

@@ -29,13 +29,19 @@ const IDLE: Change = |_| {};
 const DRAINED: Change = |state| state.node.plan.availability = Availability::Drain;
 
 /// For each call: a state in which it applies, its form, and a part of its plan.
-const ACTIONS: [(Change, &str, &str); 16] = [
+const ACTIONS: [(Change, &str, &str); 18] = [
     (IDLE, "scale&service=shop_api&replicas=3", "Starts 2 tasks"),
     (IDLE, "restart&service=shop_api", "start-first"),
     (IDLE, "rollback&service=shop_api", "api:1"),
     (MockState::release, "promote&service=shop_api", "all conn"),
     (MockState::release, "abort&service=shop_api", "old tasks"),
     (MockState::update, "abort&service=shop_api", "api:1"),
+    (MockState::pause, "resume&service=shop_api", "--resume"),
+    (
+        MockState::pause_by_failures,
+        "resume&service=shop_api",
+        "--continue",
+    ),
     (MockState::schedule, "run&service=shop_api", "job run"),
     (MockState::job, "run&service=shop_api", "--force"),
     (IDLE, "restart&stack=shop", "Replaces 1 task of shop_api"),
@@ -381,9 +387,10 @@ fn offers_only_the_actions_that_apply() {
         state.release();
         state.service.release.as_mut().unwrap().phase = ReleasePhase::Starting;
     };
-    let cases: [(Change, &str); 7] = [
+    let cases: [(Change, &str); 8] = [
         (IDLE, "scale restart rollback"),
         (MockState::update, "abort scale restart rollback"),
+        (MockState::pause, "resume abort scale rollback"),
         (MockState::release, "promote abort scale rollback"),
         (starting, "abort scale rollback"),
         (MockState::schedule, "run rollback"),

@@ -14,9 +14,11 @@ use shoal_client::api::{ClusterClient, ConnectTarget, Freshness};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, RevisionId};
 use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{Revision, SchedulingMode, Service, TaskTemplate};
 use shoal_proto::object::stack::{DeployOutcome, StackRevision};
+use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::schedule::{JobSchedule, Overlap, Schedule};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
@@ -82,6 +84,20 @@ impl MockState {
             "started_at": 0, "failed_slots": 0,
         });
         self.service.rollout = serde_json::from_value(rollout).unwrap();
+    }
+
+    pub(super) fn pause(&mut self) {
+        self.update();
+        self.service.rollout.as_mut().unwrap().state = RolloutState::Paused;
+    }
+
+    pub(super) fn pause_by_failures(&mut self) {
+        self.pause();
+        self.service.rollout.as_mut().unwrap().reason = Some(Reason::TooManyFailures {
+            failed: 1,
+            total: 1,
+            last: "it crashed".to_owned(),
+        });
     }
 
     pub(super) fn release(&mut self) {
