@@ -140,13 +140,14 @@ pub(super) fn revision_table(snapshot: &Snapshot, row: &StackRow, services: &[Se
             Cell::time(revision.created_at),
             Cell::text(&revision.deployed_by),
             Cell::text(action_label(revision)),
+            Cell::code(&text_or_empty(revision.commit.as_ref())),
             changes.unwrap_or_default(),
             Cell::actions(action::for_stack_revision(snapshot, row, number)),
         ];
         (number.to_string(), cells)
     });
     let headings = [
-        "Revision", "Status", "Created", "By", "Action", "Changes", "Restore",
+        "Revision", "Status", "Created", "By", "Action", "Commit", "Changes", "Restore",
     ];
     TableSection::new("revisions", "Revisions").with_rows(headings, rows)
 }

@@ -22,7 +22,7 @@ use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Release
 use shoal_proto::object::service::{
     Revision, SchedulingMode, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate,
 };
-use shoal_proto::object::stack::{Stack, StackRevision};
+use shoal_proto::object::stack::{GitCommit, Stack, StackRevision};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::object::update::{Approval, RolloutDirection};
 use shoal_proto::spec::resources::Resources;
@@ -408,6 +408,22 @@ fn a_canary_shows_its_traffic_shares_and_steps() {
             "later: 50%",
         ],
     );
+}
+
+#[test]
+fn a_stack_revision_shows_its_commit() {
+    let (snapshot, mut row) = (cluster(1, 0), stack_row(&[None]));
+    assert!(
+        !revision_table(&snapshot, &row, &[])
+            .to_string()
+            .contains("Commit")
+    );
+    row.stack.revisions[0].commit = Some(GitCommit {
+        id: "0123456789".repeat(4),
+        is_dirty: true,
+    });
+    let html = revision_table(&snapshot, &row, &[]).to_string();
+    assert_in_order(&html, &["Commit", "<code>012345678901-dirty</code>"]);
 }
 
 #[test]
