@@ -14,6 +14,7 @@ mod problem;
 mod resources;
 mod revisions;
 mod rollout;
+mod runs;
 mod service;
 mod service_history;
 mod services;

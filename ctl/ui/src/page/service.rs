@@ -10,6 +10,7 @@ use super::header::PageHeader;
 use super::problem::ProblemCard;
 use super::render_missing;
 use super::rollout::RolloutSection;
+use super::runs::run_table;
 use super::service_history::read_history;
 use super::settings::SettingsSection;
 use super::stack::read_routes;
@@ -27,6 +28,7 @@ struct ServicePage {
     header: PageHeader,
     problem: Option<ProblemCard>,
     rollout: Option<RolloutSection>,
+    runs: TableSection,
     tasks: TableSection,
     plots: [Plot; 3],
     settings: SettingsSection,
@@ -65,6 +67,7 @@ pub(super) async fn render(
         header: header(&snapshot, row),
         problem,
         rollout: RolloutSection::new(&snapshot, row),
+        runs: run_table(&snapshot, &row.service),
         tasks,
         plots: [plot::cpu, plot::memory, plot::requests].map(|plot| plot(&samples, since)),
         settings,

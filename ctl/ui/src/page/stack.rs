@@ -5,13 +5,11 @@ use shoal_client::api::backup_target::BackupSeriesRow;
 use shoal_client::api::{ServiceRow, StackRow};
 use shoal_client::clock;
 use shoal_client::view::service::next_run;
-use shoal_proto::object::health::HealthState;
-use shoal_proto::object::job::JobRunState;
-use shoal_text::words::text_or_empty;
 
-use super::cell::{Cell, name_nodes};
+use super::cell::Cell;
 use super::header::PageHeader;
 use super::revisions::{DiffSection, current_revision, revision_table};
+use super::runs::run_state;
 use super::services::service_table;
 use super::table::TableSection;
 use super::{PageQuery, render_missing};
@@ -134,15 +132,7 @@ async fn read_schedules(live: &LiveCluster, snapshot: &Snapshot, services: &[Ser
 fn job_row(snapshot: &Snapshot, row: &ServiceRow) -> Option<(String, [Cell; 5])> {
     let service = &row.service;
     let (job, runs) = (service.settings.schedule.as_ref()?, service.runs.as_ref()?);
-    let status = runs.latest().map(|run| {
-        let look = match run.state {
-            JobRunState::Complete => HealthState::Healthy,
-            JobRunState::Failed => HealthState::Down,
-            state if state.is_active() => HealthState::Updating,
-            _ => HealthState::Unknown,
-        };
-        Cell::badge(look, run.state).with_note(&name_nodes(snapshot, text_or_empty(run.reason.as_ref())))
-    });
+    let status = runs.latest().map(|run| run_state(snapshot, run));
     let cells = [
         Cell::object("service", &service.name).with_note("job"),
         status.unwrap_or_else(|| Cell::text("no runs")),

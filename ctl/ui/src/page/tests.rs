@@ -16,6 +16,7 @@ use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId, VolumeId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::backup::BackupSuccess;
 use shoal_proto::object::health::{Health, HealthState, Problem};
+use shoal_proto::object::job::{JobRun, JobRunState, JobRuns};
 use shoal_proto::object::node::{Node, NodeDescription};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy};
@@ -33,6 +34,7 @@ use super::overview::OverviewPage;
 use super::problem::ProblemCard;
 use super::revisions::{current_revision, revision_table};
 use super::rollout::RolloutSection;
+use super::runs::run_table;
 use super::service_history::history_table;
 use super::settings::SettingsSection;
 use super::table::TableSection;
@@ -547,4 +549,38 @@ fn a_completed_job_does_not_look_like_a_failure() {
         message: String::new(),
     }));
     assert_eq!(error_text(&row), "");
+}
+
+#[test]
+fn a_scheduled_job_lists_its_runs_with_their_tasks() {
+    let (mut snapshot, mut job, mut task) = (cluster(1, 0), service_row(0).service, task_row(0, 0));
+    assert_eq!(run_table(&snapshot, &job).to_string().trim(), "");
+    task.task.plan.replica_set = 1;
+    snapshot.put_task(task);
+    let run = |number: Option<u64>, instants, state| JobRun {
+        number,
+        at: EPOCH,
+        instants,
+        state,
+        duration_ms: number.map(|_| 1_500),
+        reason: None,
+    };
+    job.runs = Some(Box::new(JobRuns {
+        history: vec![
+            run(Some(1), 0, JobRunState::Failed),
+            run(None, 2, JobRunState::Skipped),
+        ],
+        ..JobRuns::default()
+    }));
+    assert_in_order(
+        &run_table(&snapshot, &job).to_string(),
+        &[
+            ">skipped<",
+            "2 times",
+            ">failed<",
+            "manual",
+            "2s",
+            "href=\"/tasks/",
+        ],
+    );
 }
