@@ -72,11 +72,13 @@ pub(super) fn audit_query(query: &PageQuery) -> anyhow::Result<AuditQuery> {
     let filters = ["operator", "action", "object", "result", "source"]
         .into_iter()
         .filter_map(|key| Some(format!("{key}={}", query.get(key)?)));
-    let bound_ms = |key: &str| query.get(key).map_or(Ok(0), |text| parse_bound_ms(text));
+    // Only a date is still valid with a time appended.
+    let last_ms =
+        |text: &str| parse_bound_ms(&format!("{text}T23:59:59.999")).or_else(|_| parse_bound_ms(text));
     Ok(AuditQuery {
         filters: filters.collect(),
-        since_ms: bound_ms("since")?,
-        until_ms: bound_ms("until")?,
+        since_ms: query.get("since").map_or(Ok(0), |text| parse_bound_ms(text))?,
+        until_ms: query.get("until").map_or(Ok(0), |text| last_ms(text))?,
         tail: ROWS_MAX as u64,
         ..AuditQuery::default()
     })

@@ -473,6 +473,11 @@ fn audit_filters_skip_empty_fields_and_reject_a_bad_time() {
     assert_eq!(valid.filters, ["action=service rm"]);
     assert_eq!((valid.since_ms, valid.until_ms), (0, 5_000));
     assert!(query("/audit?since=soon").is_err());
+
+    let day = query("/audit?since=2026-12-01&until=2026-12-01").unwrap();
+    assert_eq!(day.until_ms - day.since_ms, 86_399_999);
+    let instant = query("/audit?since=2026-12-01T10:30&until=2026-12-01T10:30").unwrap();
+    assert_eq!(instant.until_ms, instant.since_ms);
 }
 
 #[test]
