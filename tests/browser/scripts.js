@@ -119,14 +119,20 @@ async function aLostStreamResumesWithoutDuplicates() {
 async function theLogIsBoundedAndSearchable() {
   const flood = Array.from({ length: 2100 }, (_, time) => `c${time}`);
   await log(flood, {});
-  await page.fill("#log-search", "C2099");
-  await log(["c3000", "c20990"], { skipped: 900 });
+  await log(["c3000"], { skipped: 900 });
   assert.equal(await page.locator(".log-line").count(), 2000);
-  assert.deepEqual(await page.locator(".text:visible").allTextContents(), [
-    "c2099",
-    "900 lines skipped",
-    "c20990",
-  ]);
+  await page.waitForSelector('.notice:has-text("900 lines skipped")');
+
+  // A search starts a new stream, whose matches may be older than the lines so far.
+  await page.fill("#log-search", "C5");
+  await eventually(() =>
+    assert.deepEqual(
+      [...streams].map(({ req }) => req.url),
+      ["/api/stream?page=%2F&search=C5"],
+    ),
+  );
+  await log(["c5"], { replay: true });
+  assert.deepEqual(await page.locator(".text").allTextContents(), ["c5"]);
 }
 
 async function onlyAVisibleTabHasAStream() {

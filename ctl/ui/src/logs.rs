@@ -6,6 +6,8 @@
 //!
 //! Each request starts with the tail of every task, and its first batch is marked as a replay. The script drops
 //! the lines that it already has, whether the follower has reconnected or the tab has.
+//!
+//! A search requests a longer tail, and queues only the matches, so that other lines cannot push them out.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,6 +26,7 @@ use super::model::{LiveCluster, Snapshot};
 
 /// The number of past lines that are requested of each task.
 const TAIL_LINES: u64 = 100;
+const SEARCHED_TAIL_LINES: u64 = 10_000;
 const QUEUED_LINES_MAX: usize = 1_000;
 const BATCH_LINES_MAX: usize = 250;
 const LINE_BYTES_MAX: usize = 2_000;
@@ -76,15 +79,18 @@ impl LogAccess {
 pub(super) struct LogFollower<'a> {
     cluster: &'a LiveCluster,
     denials: &'a LogDenials,
+    /// The searched text in lower case. Empty for all lines.
+    search: String,
     queue: RefCell<LogQueue>,
 }
 
 impl<'a> LogFollower<'a> {
-    pub(super) fn new(cluster: &'a LiveCluster, denials: &'a LogDenials) -> Self {
+    pub(super) fn new(cluster: &'a LiveCluster, denials: &'a LogDenials, search: &str) -> Self {
         let queue = RefCell::default();
         Self {
             cluster,
             denials,
+            search: search.to_lowercase(),
             queue,
         }
     }
@@ -133,19 +139,27 @@ impl<'a> LogFollower<'a> {
             LogSource::Service(_) => service.to_string(),
             LogSource::Task(id) => id.to_owned(),
         };
+        let (tail, note) = match self.search.as_str() {
+            "" => (TAIL_LINES, String::new()),
+            _ => (SEARCHED_TAIL_LINES, search_note(source)),
+        };
         let options = LogOptions {
             follow: true,
-            tail: Some(TAIL_LINES),
+            tail: Some(tail),
             // With a time range, the request includes the logs of removed tasks.
             since_ns: 1,
             ..LogOptions::default()
         };
         let lines = self.cluster.client().logs(&[id], options).await?;
         let mut lines = std::pin::pin!(lines);
-        self.queue.replace(LogQueue::replay(service));
+        self.queue.replace(LogQueue {
+            search: self.search.clone(),
+            note: Some(note),
+            ..LogQueue::replay(service)
+        });
         while let Some(line) = lines.next().await {
             match line {
-                Ok(line) => self.queue.borrow_mut().push(line),
+                Ok(line) => self.push(service, line),
                 // The output of one task or node is missing, and the rest continues.
                 Err(error) if exit::from_error(&error) == Exit::Failure => {
                     self.queue.borrow_mut().push_notice(error.to_string());
@@ -158,6 +172,15 @@ impl<'a> LogFollower<'a> {
         Ok(())
     }
 
+    fn push(&self, service: ServiceId, line: LogLine) {
+        let mut queue = self.queue.borrow_mut();
+        if !self.search.is_empty() && line.label.is_none() && !queue.searched_labels.contains_key(&line.task)
+        {
+            queue.searched_labels = task_labels(&self.cluster.snapshot(), service);
+        }
+        queue.push(line);
+    }
+
     fn set_note(&self, note: String) {
         self.queue.borrow_mut().note = Some(note);
     }
@@ -168,6 +191,14 @@ impl<'a> LogFollower<'a> {
             .borrow_mut()
             .take_batch(|service| task_labels(&self.cluster.snapshot(), service))
     }
+}
+
+fn search_note(source: LogSource<'_>) -> String {
+    let (LogSource::Service(name) | LogSource::Task(name)) = source;
+    format!(
+        "The search covers the last {SEARCHED_TAIL_LINES} lines of each task, and all new ones. \
+         `shoal service logs --since 7d --grep PATTERN {name}` reaches further."
+    )
 }
 
 /// Returns the prefixes of `shoal service logs`, by task ID.
@@ -186,6 +217,10 @@ fn task_labels(snapshot: &Snapshot, service: ServiceId) -> BTreeMap<String, Stri
 #[derive(Default)]
 struct LogQueue {
     service: Option<ServiceId>,
+    /// The lower-case text that a line or its task's label must contain.
+    search: String,
+    /// The labels for that search, by task ID.
+    searched_labels: BTreeMap<String, String>,
     lines: VecDeque<LogLine>,
     /// The number of lines dropped before the first of `lines`.
     skipped: u64,
@@ -214,7 +249,7 @@ impl LogQueue {
         if line.is_partial {
             self.split_lines.insert(source);
         }
-        if is_continuation {
+        if is_continuation || !self.is_match(&line) {
             return;
         }
         if line.line.len() > LINE_BYTES_MAX {
@@ -226,6 +261,17 @@ impl LogQueue {
             self.skipped += 1;
         }
         self.lines.push_back(line);
+    }
+
+    fn is_match(&self, line: &LogLine) -> bool {
+        let has_search = |text: &str| text.to_lowercase().contains(&self.search);
+        let label = line
+            .label
+            .as_ref()
+            .or_else(|| self.searched_labels.get(&line.task));
+        self.search.is_empty()
+            || has_search(&plain_text(line))
+            || label.is_some_and(|label| has_search(label))
     }
 
     fn push_notice(&mut self, notice: String) {
@@ -297,6 +343,23 @@ mod tests {
         let summary = |batch: &Value| json!([batch["replay"], batch["skipped"], batch["lines"][0]["text"]]);
         assert_eq!(summary(&batches[0]), json!([true, 70, "70"]));
         assert_eq!(summary(&batches[1]), json!([false, 0, "320"]));
+    }
+
+    #[test]
+    fn a_search_keeps_its_matches_through_a_flood() {
+        let mut queue = LogQueue {
+            search: "web.2".to_owned(),
+            searched_labels: [("b".to_owned(), "web.2@h1".to_owned())].into(),
+            ..LogQueue::default()
+        };
+        queue.push(line("a", "lost WEB.2", false));
+        queue.push(line("b", "started", false));
+        for number in 0..QUEUED_LINES_MAX {
+            queue.push(line("a", number.to_string(), false));
+        }
+        let texts: Vec<String> = queue.lines.iter().map(plain_text).collect();
+        assert_eq!(texts, ["lost WEB.2", "started"]);
+        assert_eq!(queue.skipped, 0);
     }
 
     #[test]

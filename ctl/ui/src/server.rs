@@ -105,11 +105,16 @@ async fn route(
 }
 
 fn open_stream(sources: &Rc<TabSources>, query: &str) -> Result<HttpResponse, HttpError> {
-    let page = form_urlencoded::parse(query.as_bytes())
-        .find(|(name, _)| name == "page")
-        .and_then(|(_, address)| Page::parse(&address))
+    let parameter = |wanted: &str| {
+        form_urlencoded::parse(query.as_bytes())
+            .find(|(name, _)| name == wanted)
+            .map(|(_, value)| value.into_owned())
+    };
+    let page = parameter("page")
+        .and_then(|address| Page::parse(&address))
         .ok_or_else(|| HttpError::new(StatusCode::NOT_FOUND, "the dashboard has no such page"))?;
-    let frames = stream::open(Rc::clone(sources), page).map(|line| Ok(Frame::data(line)));
+    let search = parameter("search").unwrap_or_default();
+    let frames = stream::open(Rc::clone(sources), page, search).map(|line| Ok(Frame::data(line)));
     Ok(with_headers(
         "application/x-ndjson",
         UnsyncBoxBody::new(StreamBody::new(frames)),

@@ -40,12 +40,12 @@ impl TabSources {
     }
 }
 
-/// Starts the stream of a page. Dropping the stream ends all work for it. `assets/stream.js` has the types of
-/// the messages.
-pub(super) fn open(sources: Rc<TabSources>, page: Page) -> ReceiverStream<Bytes> {
+/// Starts the stream of a page, with the log lines that contain `search`. Dropping the stream ends all work for it.
+/// `assets/stream.js` has the types of the messages.
+pub(super) fn open(sources: Rc<TabSources>, page: Page, search: String) -> ReceiverStream<Bytes> {
     let (tab, lines) = mpsc::channel(1);
     tokio::task::spawn_local(async move {
-        let logs = LogFollower::new(&sources.cluster, &sources.log_denials);
+        let logs = LogFollower::new(&sources.cluster, &sources.log_denials, &search);
         let source = page.log_source();
         tokio::select! {
             biased;

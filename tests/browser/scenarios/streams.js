@@ -56,24 +56,27 @@ export async function plotsFillOverOneStreamWithoutListCalls(workstation) {
 
 /** @param {Workstation} workstation */
 export async function logsAndLabelsStayTextAndLogsAreSearchable(workstation) {
-  const script = `echo "${HTML}"; echo payment declined >&2; exec idle`;
+  const script = `echo refund; seq 150; echo "${HTML}"; echo payment declined >&2; exec idle`;
   await createService("talker", `--replicas 2 shoal/idle:1 sh -c '${script}'`);
   const { tab } = await workstation.signIn("admin");
   await tab.visit("/services/talker");
-  await tab.seesCount(".log-line:visible", 4);
+  await tab.seesCount(".log-line", 200);
   await tab.sees(".log-line .text", HTML);
   await tab.seesCount(".markup", 0);
   assert.equal(new Set(await tab.page.locator(".log-line .task").allInnerTexts()).size, 2);
 
+  // The search reaches a line from before the tail that the page starts with.
+  await tab.page.locator("#log-search").fill("Refund");
+  await tab.seesCount('.log-line:has-text("refund")', 2);
+  await tab.sees("#log-note", "The search covers");
   await tab.page.locator("#log-search").fill("declined");
-  await tab.seesCount(".log-line:visible", 2);
-  await tab.seesCount(".log-line.stderr:visible", 2);
+  await tab.seesCount(".log-line.stderr", 2);
+  await tab.seesCount(".log-line", 2);
   // The search also applies to the lines of a task that starts later.
   await shoal("service scale --detach talker=3");
-  await tab.seesCount(".log-line", 6);
-  await tab.seesCount(".log-line:visible", 3);
+  await tab.seesCount(".log-line", 3);
   await tab.page.locator("#log-search").clear();
-  await tab.seesCount(".log-line:visible", 6);
+  await tab.seesCount(".log-line", 300);
 
   await shoal(`node update --label-add 'note=${HTML}' h2`);
   for (const path of ["/nodes/h2", `/services/${encodeURIComponent(HTML)}`]) {

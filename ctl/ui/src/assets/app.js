@@ -2,7 +2,7 @@
 
 import { startDialog } from "./dialog.js";
 import { byId, element, formFields, parseHtml, setText } from "./dom.js";
-import { showLogs } from "./logs.js";
+import { clearLogs, logSearch, showLogs } from "./logs.js";
 import { morph } from "./morph.js";
 import { linkToken, SESSION_KEY, signIn } from "./session.js";
 import { follow } from "./stream.js";
@@ -11,6 +11,8 @@ import { formatDuration, updateAges } from "./time.js";
 
 /** The age from which data no longer counts as live, even if no failure is known. */
 const LIVE_AGE_MAX_MS = 4000;
+/** The pause in typing after which a search starts. Each one is a request to the managers, and is audited. */
+const SEARCH_DELAY_MS = 500;
 const SIGN_IN_HELP =
   "A link works only once, and expires. To get a new link, press Enter in the terminal where shoal ui runs.";
 
@@ -21,6 +23,9 @@ let stream = new AbortController();
 /** The addresses of the page that the stream is for, and of the page in `main`. */
 let requestedPage = "";
 let shownPage = "";
+/** The text by which the stream filters the log. */
+let requestedSearch = "";
+let searchTimer = 0;
 /** When the data was last known to be current, or 0 if there is no data. */
 let currentAt = 0;
 let staleReason = "";
@@ -31,8 +36,24 @@ function connect() {
   requestedPage = location.pathname + location.search;
   main.setAttribute("aria-busy", String(requestedPage !== shownPage));
   showFreshness();
+  const search = isShownPath() ? logSearch() : "";
+  if (search !== requestedSearch) clearLogs();
+  requestedSearch = search;
+  const query = new URLSearchParams({ page: requestedPage });
+  if (search) query.set("search", search);
   // All tabs together have only six connections to the server.
-  if (!document.hidden) follow(requestedPage, stream.signal, handle);
+  if (!document.hidden) follow(query, stream.signal, handle);
+}
+
+function isShownPath() {
+  return shownPage.split("?")[0] === location.pathname;
+}
+
+function scheduleSearch() {
+  clearTimeout(searchTimer);
+  searchTimer = setTimeout(() => {
+    if (logSearch() !== requestedSearch) connect();
+  }, SEARCH_DELAY_MS);
 }
 
 /** @param {import("./stream.js").StreamEvent} event */
@@ -40,6 +61,8 @@ function handle(event) {
   switch (event.type) {
     case "page":
       showPage(event.title, parseHtml(event.html));
+      // A page that returns after an error has an empty search field.
+      if (requestedSearch && !logSearch()) scheduleSearch();
       break;
     case "logs":
       showLogs(event);
@@ -71,7 +94,7 @@ function showPage(title, content) {
   document.title = `${title} · Shoal`;
   updateAges(content);
   // A new query, such as a filter, keeps the focus and the scroll position.
-  if (shownPage.split("?")[0] === location.pathname) {
+  if (isShownPath()) {
     morph(main, content);
   } else {
     main.replaceChildren(...content.childNodes);
@@ -140,6 +163,10 @@ document.addEventListener("submit", (event) => {
   const fields = [...formFields(form, event.submitter)].filter(([, value]) => value !== "");
   address.search = new URLSearchParams(fields).toString();
   navigate(address);
+});
+
+document.addEventListener("input", (event) => {
+  if (event.target instanceof Element && event.target.id === "log-search") scheduleSearch();
 });
 
 addEventListener("popstate", () => {

@@ -1,4 +1,4 @@
-// Shows a service's log: appends batches, drops replayed lines, and hides those that do not match the search.
+// Shows a service's log: appends batches, and drops replayed lines. The server applies the search.
 
 import { byId, element, setText } from "./dom.js";
 
@@ -10,7 +10,6 @@ const FOLLOW_DISTANCE_PX = 24;
 
 class LogView {
   list = byId("log-lines", HTMLElement);
-  search = byId("log-search", HTMLInputElement);
   serverNote = "";
   /**
    * The time of each task's newest line. One time for all would not do, because the nodes' clocks differ.
@@ -22,14 +21,6 @@ class LogView {
    * @type {Map<string, {until: bigint, overlaps: boolean}>}
    */
   replays = new Map();
-
-  constructor() {
-    this.search.addEventListener("input", () => {
-      this.filter(this.list.children);
-      this.updateNote();
-      this.list.scrollTop = this.list.scrollHeight;
-    });
-  }
 
   /** @param {LogBatch} batch */
   append(batch) {
@@ -44,7 +35,6 @@ class LogView {
       rows.unshift(noticeRow(`${batch.skipped} ${batch.skipped === 1 ? "line" : "lines"} skipped`));
     }
     rows.unshift(...batch.notices.map((text) => noticeRow(text, { "data-report": "" })));
-    this.filter(rows);
     const follows = list.scrollHeight - list.scrollTop - list.clientHeight < FOLLOW_DISTANCE_PX;
     list.append(...rows);
     for (const row of [...list.children].slice(0, -LINES_MAX)) row.remove();
@@ -67,21 +57,10 @@ class LogView {
     return [noticeRow(`Earlier lines of ${line.label} may be missing`), lineRow(line)];
   }
 
-  /** @param {Iterable<Element>} rows */
-  filter(rows) {
-    const query = this.search.value.toLowerCase();
-    /** @param {Element} cell */
-    const matches = (cell) => cell.localName !== "time" && cell.textContent?.toLowerCase().includes(query);
-    for (const row of rows) {
-      // Notices stay, because a missing line might have matched.
-      row.toggleAttribute("hidden", !row.matches(".notice") && ![...row.children].some(matches));
-    }
-  }
-
   updateNote() {
-    const hasLines = this.list.querySelector(".log-line:not(.notice, [hidden])") !== null;
-    const empty = this.search.value ? "No recent line matches." : "No output yet.";
-    setText(byId("log-note", HTMLElement), this.serverNote || (hasLines ? "" : empty));
+    const hasLines = this.list.querySelector(".log-line:not(.notice)") !== null;
+    const empty = logSearch() ? `No match so far. ${this.serverNote}` : this.serverNote || "No output yet.";
+    setText(byId("log-note", HTMLElement), hasLines ? this.serverNote : empty);
   }
 }
 
@@ -117,4 +96,16 @@ export function showLogs(batch) {
   if (!document.getElementById("log-lines")) return;
   if (!view?.list.isConnected) view = new LogView();
   view.append(batch);
+}
+
+/** Returns the text in the search field, if the page has one. */
+export function logSearch() {
+  const field = document.getElementById("log-search");
+  return field instanceof HTMLInputElement ? field.value : "";
+}
+
+/** Removes all lines, for a stream with another search. */
+export function clearLogs() {
+  view?.list.replaceChildren();
+  view = undefined;
 }

@@ -30,13 +30,13 @@ const SILENCE_MAX_MS = 8000;
 
 /**
  * Passes a page's events to `handle`, until `signal` aborts or the server rejects the request.
- * @param {string} page
+ * @param {URLSearchParams} query The `page`, and the `search` in its log.
  * @param {AbortSignal} signal
  * @param {(event: StreamEvent) => void} handle
  */
-export async function follow(page, signal, handle) {
+export async function follow(query, signal, handle) {
   while (!signal.aborted) {
-    const error = await read(page, signal, handle).catch((error) => error);
+    const error = await read(query, signal, handle).catch((error) => error);
     if (signal.aborted) return;
     if (error instanceof HttpError) {
       handle(error.status === 401 ? { type: "signed-out" } : { type: "error", message: error.message });
@@ -49,15 +49,13 @@ export async function follow(page, signal, handle) {
 }
 
 /** @type {typeof follow} */
-async function read(page, signal, handle) {
+async function read(query, signal, handle) {
   const attempt = new AbortController();
   const abort = () => attempt.abort();
   signal.addEventListener("abort", abort, { signal: attempt.signal });
   let watchdog = setTimeout(abort, SILENCE_MAX_MS);
   try {
-    const response = await request(`/api/stream?${new URLSearchParams({ page })}`, {
-      signal: attempt.signal,
-    });
+    const response = await request(`/api/stream?${query}`, { signal: attempt.signal });
     if (!response.body) return;
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     let unfinished = "";
