@@ -31,7 +31,7 @@ const server = createServer(({ url = "", headers }, response) => {
     response.end(`${TITLE}<form data-post="/api/run"><button>Confirm</button></form>`);
   } else if (url === "/api/run") {
     runs++;
-    response.writeHead(403).end("<b>denied</b>");
+    response.writeHead(403).end("<b>denied</b>: see `why`");
   } else {
     streams.add(response);
     const keepalive = setInterval(() => send({ type: "status", identity: "ann", staleness: null }), 200);
@@ -99,7 +99,7 @@ async function aDoubleClickRunsOnce() {
     button.click();
     button.click();
   });
-  assert.equal(await page.textContent("#dialog .error"), "<b>denied</b>");
+  assert.equal(await page.textContent("#dialog .error"), "<b>denied</b>: see why");
   await page.click("#dialog button");
   assert.equal(runs, 1);
 }

@@ -192,7 +192,7 @@ const LAYERINGS: &[Layering] = &[
         directory: "ctl/ui/src",
         module: "crate",
         layers: &[
-            &["access", "model", "values"],
+            &["access", "model", "prose", "values"],
             &["usage"],
             &["plot"],
             &["action", "logs"],

@@ -31,6 +31,7 @@ use shoal_client::exit::{self, Exit, ExitError};
 use self::preview::ActionPlan;
 use self::request::ActionRequest;
 use super::model::LiveCluster;
+use super::prose::{Prose, TargetFlags};
 
 /// Longer than the client's retries, whose error is more specific.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,7 +58,7 @@ struct DoneDialog {
 pub(super) async fn plan(live: &LiveCluster, form: &[u8]) -> anyhow::Result<String> {
     let request = ActionRequest::parse(form)?;
     let operator = live.snapshot().operator.clone();
-    show(&mut writer(live)?, &operator, &request).await
+    finish(live, show(&mut writer(live)?, &operator, &request).await)
 }
 
 /// Runs the action in the form of a plan's dialog, and renders the result.
@@ -66,7 +67,15 @@ pub(super) async fn plan(live: &LiveCluster, form: &[u8]) -> anyhow::Result<Stri
 pub(super) async fn run(live: &LiveCluster, form: &[u8]) -> anyhow::Result<String> {
     let request = ActionRequest::parse(form)?;
     let operator = live.snapshot().operator.clone();
-    confirm(&mut writer(live)?, &operator, &request).await
+    finish(live, confirm(&mut writer(live)?, &operator, &request).await)
+}
+
+/// Adds the flags that select the cluster to the commands that a dialog or an error suggests.
+fn finish(live: &LiveCluster, dialog: anyhow::Result<String>) -> anyhow::Result<String> {
+    let flags = TargetFlags::of(&live.writer());
+    dialog
+        .map(|html| flags.add_to_html(&html))
+        .map_err(|error| flags.add_to_error(&error))
 }
 
 /// Fails at once during a known outage, which the client would report only after its retries.

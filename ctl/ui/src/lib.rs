@@ -9,6 +9,7 @@ mod logs;
 mod model;
 mod page;
 mod plot;
+mod prose;
 mod server;
 mod stream;
 mod usage;

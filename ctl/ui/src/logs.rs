@@ -23,6 +23,7 @@ use shoal_text::escape;
 
 use super::access::missing_role;
 use super::model::{LiveCluster, Snapshot};
+use super::prose::TargetFlags;
 
 /// The number of past lines that are requested of each task.
 const TAIL_LINES: u64 = 100;
@@ -141,7 +142,7 @@ impl<'a> LogFollower<'a> {
         };
         let (tail, note) = match self.search.as_str() {
             "" => (TAIL_LINES, String::new()),
-            _ => (SEARCHED_TAIL_LINES, search_note(source)),
+            _ => (SEARCHED_TAIL_LINES, self.with_flags(&search_note(source))),
         };
         let options = LogOptions {
             follow: true,
@@ -162,7 +163,9 @@ impl<'a> LogFollower<'a> {
                 Ok(line) => self.push(service, line),
                 // The output of one task or node is missing, and the rest continues.
                 Err(error) if exit::from_error(&error) == Exit::Failure => {
-                    self.queue.borrow_mut().push_notice(error.to_string());
+                    self.queue
+                        .borrow_mut()
+                        .push_notice(self.with_flags(&error.to_string()));
                 }
                 Err(error) => return Err(error),
             }
@@ -182,7 +185,11 @@ impl<'a> LogFollower<'a> {
     }
 
     fn set_note(&self, note: String) {
-        self.queue.borrow_mut().note = Some(note);
+        self.queue.borrow_mut().note = Some(self.with_flags(&note));
+    }
+
+    fn with_flags(&self, message: &str) -> String {
+        TargetFlags::of(&self.cluster.writer()).add_to_text(message)
     }
 
     /// Returns the next message for the tab, if there is anything new.

@@ -34,6 +34,7 @@ use shoal_proto::suggest::near_names;
 use self::cell::Cell;
 use super::logs::LogSource;
 use super::model::LiveCluster;
+use super::prose::TargetFlags;
 use super::usage::UsageHistory;
 use super::values::Values;
 
@@ -137,7 +138,7 @@ impl Page {
         };
         Ok(RenderedPage {
             title: title.to_owned(),
-            html: html?,
+            html: TargetFlags::of(&live.writer()).add_to_html(&html?),
         })
     }
 }

@@ -1,7 +1,7 @@
 // The entry point: keeps one stream open for the current address while the tab is visible, and shows its events.
 
 import { startDialog } from "./dialog.js";
-import { byId, element, formFields, parseHtml, setText } from "./dom.js";
+import { byId, element, formFields, parseHtml, prose, setText } from "./dom.js";
 import { clearLogs, logSearch, showLogs } from "./logs.js";
 import { morph } from "./morph.js";
 import { linkToken, SESSION_KEY, signIn } from "./session.js";
@@ -70,7 +70,7 @@ function handle(event) {
     case "status":
       setText(byId("identity", HTMLElement), event.identity);
       currentAt = Date.now() - (event.staleness?.ageMs ?? 0);
-      staleReason = event.staleness?.reason ?? "";
+      staleReason = event.staleness?.reason.replaceAll("`", "") ?? "";
       break;
     case "lost":
       staleReason = "No connection to shoal ui";
@@ -121,7 +121,7 @@ function finishNavigation() {
  * @param {string} text
  */
 function showMessage(id, title, text) {
-  const section = element("section", { id }, element("h1", {}, title), element("p", {}, text));
+  const section = element("section", { id }, element("h1", {}, title), element("p", {}, ...prose(text)));
   showPage(title, element("div", {}, section));
   currentAt = 0;
   staleReason = "No data";

@@ -1,6 +1,6 @@
 // Posts the forms of actions, and shows their plans and results in the dialog.
 
-import { byId, element, formFields, parseHtml } from "./dom.js";
+import { byId, element, formFields, parseHtml, prose } from "./dom.js";
 import { HttpError, request } from "./session.js";
 import { updateAges } from "./time.js";
 
@@ -41,9 +41,10 @@ async function post(path, body) {
     show(parseHtml(await response.text()));
   } catch (error) {
     const lost = path === "/api/run" ? OUTCOME_UNKNOWN : NO_RESPONSE;
+    const message = error instanceof HttpError ? error.message : lost;
     show(
       element("h2", { id: "dialog-title" }, "The request failed"),
-      element("p", { class: "error", role: "alert" }, error instanceof HttpError ? error.message : lost),
+      element("p", { class: "error", role: "alert" }, ...prose(message)),
       element("form", { class: "buttons", method: "dialog" }, element("button", { autofocus: "" }, "Close")),
     );
   } finally {

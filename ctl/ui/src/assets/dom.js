@@ -26,6 +26,24 @@ export function element(tag, attributes, ...children) {
 }
 
 /**
+ * Splits a message into text, and `code` elements for the parts between two backticks.
+ * @param {string} message
+ */
+export function prose(message) {
+  return message.split(/`([^`]*)`/).map((part, index) => (index % 2 ? element("code", {}, part) : part));
+}
+
+/**
+ * Like {@link setText}, for a message with backticks.
+ * @param {Element} node
+ * @param {string} message
+ */
+export function setProse(node, message) {
+  const next = element("p", {}, ...prose(message));
+  if (node.textContent !== next.textContent) node.replaceChildren(...next.childNodes);
+}
+
+/**
  * Parses the output of the server's templates, which escape all data.
  * @param {string} html
  */

@@ -1,6 +1,6 @@
 // Shows a service's log: appends batches, and drops replayed lines. The server applies the search.
 
-import { byId, element, setText } from "./dom.js";
+import { byId, element, prose, setProse } from "./dom.js";
 
 /** @import { LogBatch, LogLine } from "./stream.js" */
 
@@ -60,7 +60,7 @@ class LogView {
   updateNote() {
     const hasLines = this.list.querySelector(".log-line:not(.notice)") !== null;
     const empty = logSearch() ? `No match so far. ${this.serverNote}` : this.serverNote || "No output yet.";
-    setText(byId("log-note", HTMLElement), hasLines ? this.serverNote : empty);
+    setProse(byId("log-note", HTMLElement), hasLines ? this.serverNote : empty);
   }
 }
 
@@ -84,7 +84,7 @@ function noticeRow(text, attributes = {}) {
   return element(
     "div",
     { class: "log-line notice", ...attributes },
-    element("span", { class: "text" }, text),
+    element("span", { class: "text" }, ...prose(text)),
   );
 }
 

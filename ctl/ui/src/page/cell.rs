@@ -12,6 +12,7 @@ use shoal_text::words::{short_digests, truncate};
 
 use crate::action::ActionButtons;
 use crate::model::Snapshot;
+use crate::prose::Prose;
 
 const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 const NOTE_CHARACTERS_MAX: usize = 500;

@@ -14,6 +14,7 @@ use shoal_text::words::natural_cmp;
 use super::cell::{Cell, path_of};
 use super::tasks::task_state;
 use crate::model::Snapshot;
+use crate::prose::Prose;
 
 const NODES_MAX: usize = 240;
 /// In a larger cluster, a node shows the number of tasks in each state instead of its services.

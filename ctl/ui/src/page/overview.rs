@@ -15,6 +15,7 @@ use super::node_map::NodeMap;
 use super::problem::ProblemCard;
 use super::table::TableSection;
 use crate::model::{LiveCluster, Snapshot};
+use crate::prose::Prose;
 
 /// Each explanation is a call to a manager after every change. The object's own page has the others.
 const EXPLAINED_MAX: usize = 6;

@@ -12,6 +12,7 @@ use shoal_text::words::short_digests;
 use super::cell::Cell;
 use super::table::read_failure;
 use crate::model::LiveCluster;
+use crate::prose::Prose;
 
 /// The number of affected tasks that are visible before the details are opened.
 const OPEN_ISSUES_MAX: usize = 2;

@@ -15,6 +15,7 @@ use super::table::{TableSection, read_failure};
 use super::{PageQuery, requested_values};
 use crate::action;
 use crate::model::{LiveCluster, Snapshot};
+use crate::prose::Prose;
 use crate::values::Values;
 
 #[derive(Default, Template)]

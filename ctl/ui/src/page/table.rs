@@ -4,6 +4,7 @@ use askama::Template;
 use askama::filters::HtmlSafe;
 
 use super::cell::Cell;
+use crate::prose::Prose;
 
 pub(super) const ROWS_MAX: usize = 200;
 

@@ -258,8 +258,10 @@ fn a_problem_shows_its_fix_as_text_or_why_it_cannot() {
     assert!(!html.contains("<b>"), "{html}");
     assert_in_order(
         &card(Err(anyhow::anyhow!("timed out"))),
-        &["silent", "timed out", "shoal why"],
+        &["silent", "timed out", "shoal <!--flags-->why"],
     );
+    let reason = ProblemCard::new("node", "h1", &down("see `shoal node ls`")).to_string();
+    assert_in_order(&reason, &["see <code>shoal <!--flags-->node ls</code>"]);
 }
 
 #[test]
