@@ -12,7 +12,7 @@ use shoal_text::words::count_of;
 
 use super::cell::{Cell, name_nodes, path_of};
 use super::node_map::NodeMap;
-use super::problem::ProblemCard;
+use super::problem::{ProblemCard, fix_cell};
 use super::table::TableSection;
 use crate::model::{LiveCluster, Snapshot};
 use crate::prose::Prose;
@@ -129,11 +129,15 @@ fn problem_table(problems: &[&Problem]) -> TableSection {
             Cell::object(kind, name).with_note(kind),
             Cell::health(health),
             Cell::time(health.since),
+            fix_cell(kind, name),
         ];
         (format!("{kind} {name}"), cells)
     };
     TableSection::new("more-problems", "More problems")
-        .with_rows(["Object", "Health", "Since"], problems.iter().copied().map(row))
+        .with_rows(
+            ["Object", "Health", "Since", "Fix"],
+            problems.iter().copied().map(row),
+        )
         .if_cut("`shoal cluster status` lists them all.")
 }
 

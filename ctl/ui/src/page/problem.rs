@@ -9,7 +9,7 @@ use shoal_client::view::why::{fixes_heading, issue_rows};
 use shoal_proto::object::health::{Health, HealthState};
 use shoal_text::words::short_digests;
 
-use super::cell::Cell;
+use super::cell::{Cell, path_of};
 use super::table::read_failure;
 use crate::model::LiveCluster;
 use crate::prose::Prose;
@@ -48,12 +48,7 @@ impl ProblemCard {
             state: health.state,
             since: Cell::time(health.since),
             reason: short_digests(&health.reason),
-            command: match kind {
-                "node" | "service" | "route" => shell_words::join(["shoal", "why", name]),
-                "notifier" => "shoal notify ls".to_owned(),
-                "backup" => "shoal backup status".to_owned(),
-                _ => "shoal cluster status".to_owned(),
-            },
+            command: command_for(kind, name),
             ..Self::default()
         }
     }
@@ -111,5 +106,22 @@ impl ProblemCard {
             why,
             ..self
         }
+    }
+}
+
+/// Leads from a problem without a card to its fixes: on its object's page if that has the card, or else in a terminal.
+pub(super) fn fix_cell(kind: &str, name: &str) -> Cell {
+    match kind {
+        "node" | "service" => Cell::link("Show the fix", format!("{}#problems", path_of(kind, name))),
+        _ => Cell::text(format!("`{}`", command_for(kind, name))),
+    }
+}
+
+fn command_for(kind: &str, name: &str) -> String {
+    match kind {
+        "node" | "service" | "route" => shell_words::join(["shoal", "why", name]),
+        "notifier" => "shoal notify ls".to_owned(),
+        "backup" => "shoal backup status".to_owned(),
+        _ => "shoal cluster status".to_owned(),
     }
 }

@@ -294,6 +294,21 @@ fn a_dead_manager_is_one_problem() {
 }
 
 #[test]
+fn a_problem_without_a_card_leads_to_its_fix() {
+    let mut snapshot = cluster(1, 1);
+    let problems = [("service", "web0"), ("backup", "db")].map(|(kind, name)| Problem {
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        health: down("failed"),
+    });
+    snapshot.status.problems = problems.into();
+    assert_in_order(
+        &overview(&snapshot),
+        &["href=\"/services/web0#problems\"", "backup status"],
+    );
+}
+
+#[test]
 fn a_large_cluster_has_small_pages_with_the_worst_first() {
     let mut snapshot = cluster(200, 1_000);
     snapshot.nodes[150].health = down("");
