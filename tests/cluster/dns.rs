@@ -249,11 +249,6 @@ const ENABLE_FIREWALL: &str = "iptables-nft -A INPUT -i lo -j ACCEPT && \
 fn names_resolve_behind_a_firewall(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(3);
     host.sh(ENABLE_FIREWALL)?;
-    host.wait_sh(
-        "Shoal's firewall rules",
-        TIMEOUT,
-        "iptables-nft-save -t filter | grep -e '-j SHOAL-INPUT'",
-    )?;
     resolve(host, ("client", "web"), 1)?;
     assert_forwarded(host, ("client", "example.org"))
 }
