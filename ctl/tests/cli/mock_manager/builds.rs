@@ -38,6 +38,17 @@ fn uploaded_service(written: &str) -> Vec<u8> {
     detail.encode_to_vec()
 }
 
+/// Returns a listing with the service of [`uploaded_service`].
+fn uploaded_listing(written: &str) -> Vec<u8> {
+    let detail =
+        wire::ServiceDetail::decode(uploaded_service(written).as_slice()).expect("the detail is valid");
+    let listing = wire::ListServicesResponse {
+        services: Vec::from_iter(detail.row),
+        index: 1,
+    };
+    listing.encode_to_vec()
+}
+
 /// Returns the stack's only revision, which was deployed from a dirty tree at [`COMMIT`].
 fn committed() -> StackRevision {
     StackRevision {
@@ -70,7 +81,7 @@ async fn run_in(file: &str, args: &str, written: Option<&'static str>) -> (TempD
             };
             Ok(detail.encode_to_vec())
         }
-        ("ListServices", Some(_)) => Ok(services()),
+        ("ListServices", Some(written)) => Ok(uploaded_listing(written)),
         ("GetService", Some(written)) => Ok(uploaded_service(written)),
         _ => Ok(Vec::new()),
     });
