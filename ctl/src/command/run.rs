@@ -18,6 +18,7 @@ use shoal_proto::object::service::{
 };
 use shoal_proto::object::task::TaskState;
 use shoal_proto::spec::command::RUN_LABEL;
+use shoal_proto::spec::container::HealthCheck;
 use shoal_proto::spec::hook::Hooks;
 use shoal_text::image;
 use shoal_text::words::text_or_empty;
@@ -157,12 +158,19 @@ async fn job_from_service(
     let detail = cluster.service(service).await?;
     let mut template = TaskTemplate::clone(&detail.revision.template);
     replace_network_ids_with_names(cluster, &mut template).await?;
+    Ok(job_from_template(template, command))
+}
+
+fn job_from_template(mut template: TaskTemplate, command: Vec<String>) -> ServiceSpec {
     strip_service_settings(&mut template);
     if !command.is_empty() {
-        // The health check tests the service's own process, which the command replaces.
-        template.container.health = None;
+        // The health check, also the image's own, tests the service's process, which the command replaces.
+        template.container.health = Some(HealthCheck {
+            test: vec!["NONE".to_owned()],
+            ..HealthCheck::default()
+        });
     }
-    Ok(job_spec(template, command))
+    job_spec(template, command)
 }
 
 /// Removes the settings that a job must not share with its service: host ports, network aliases, the per-node
@@ -272,7 +280,17 @@ mod tests {
     use shoal_proto::object::service::TaskTemplate;
     use shoal_proto::spec::hook::Hook;
 
-    use super::{InterruptListener, strip_service_settings};
+    use super::{InterruptListener, job_from_template, strip_service_settings};
+
+    #[test]
+    fn command_disables_the_health_check_of_the_image() {
+        let test = |command| {
+            let job = job_from_template(TaskTemplate::default(), command);
+            job.template.container.health.map(|health| health.test)
+        };
+        assert_eq!(test(vec!["migrate".to_owned()]).unwrap(), ["NONE"]);
+        assert_eq!(test(Vec::new()), None);
+    }
 
     #[test]
     fn job_does_not_inherit_service_hooks() {
