@@ -40,7 +40,7 @@ pub(super) async fn of_services(archive: &LogArchive, params: &wire::ReadLogs) -
     let mut streams = Vec::new();
     if !lost.is_empty() {
         streams.push(notice(format!(
-            "the output of {} is missing: it could not be saved, or was deleted to free disk space",
+            "the output of {} is missing: it is still being saved, could not be saved, or was deleted to free disk space",
             removed_tasks(lost.len())
         )));
     }

@@ -208,8 +208,7 @@ async fn merges_each_saved_log_once_and_reports_the_lost_ones() {
         let lost = format!("{service}.{}.web.{n}.log", task_id(n));
         std::fs::write(dir.path().join(lost), "").expect("written");
     }
-    let lost =
-        "the output of 1 removed task is missing: it could not be saved, or was deleted to free disk space";
+    let lost = "the output of 1 removed task is missing: it is still being saved, could not be saved, or was deleted to free disk space";
     let written = [vec![chunk_at(1, "a")], Vec::new()];
     let all = read_with_archive(archive.clone(), written.clone(), wire::LogOptions::default()).await;
     assert_eq!(all, [lost, "a", "stack_web.4 b", "c", "stack_web.4 d"]);

@@ -107,6 +107,7 @@ async fn search_nodes(
     };
     let searches: Vec<_> = state
         .ingress_nodes()
+        .filter(|node| node.plan.keys.agent.is_some())
         .map(|node| search_node(api, node, &search))
         .collect();
     let node_count = searches.len();

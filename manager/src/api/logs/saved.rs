@@ -52,7 +52,7 @@ pub(super) fn of_other_nodes(
     let opening = Arc::new(Semaphore::new(OPENING_MAX));
     let (mut streams, mut down) = (Vec::new(), Vec::new());
     for node in state.nodes() {
-        if covered.contains(&node.id) || node.status.description.is_none() {
+        if covered.contains(&node.id) || node.plan.keys.agent.is_none() {
             continue;
         }
         if node.status.state != NodeState::Down && api.dispatcher.sessions.is_open(node.id) {
