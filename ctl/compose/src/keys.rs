@@ -128,10 +128,7 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.blkio_config", Supported),
     (
         "services.*.build",
-        DependsOnValue(
-            "built with --build; otherwise ignored with a warning if image: is set, and rejected if it is \
-             not",
-        ),
+        DependsOnValue("built with --build; otherwise the service keeps its uploaded image, or uses image:"),
     ),
     ("services.*.cap_add", Supported),
     ("services.*.cap_drop", Supported),
