@@ -172,4 +172,6 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("rebooted-host-starts-a-prepared-task", "global start-first volume full seed=63 parallelism=2 unexposed unchecked lose:1 deploy:turns-unhealthy wait:2 lose:2"),
     ("stackless-probation-ends-in-election", "replicas=1 on-failure=continue stackless deploy:crashes-early wait:12 election"),
     ("host-dies-before-empty-rollback", "nodes=3 replicas=1 seed=19 migration on-failure=rollback registry-down wait:25 wait:25 crash:1 wait:5 deploy:failed-migration wait:5 cut:1"),
+    ("withdrawn-task-begins-no-turn", "nodes=3 replicas=3 volume delay=30 tolerate=40 cut:1 deploy:crashes-late wait:5 heal"),
+    ("global-update-passes-over-slow-host", "nodes=3 global start-first seed=28 parallelism=2 deploy:good election"),
 ];

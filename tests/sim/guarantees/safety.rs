@@ -176,7 +176,14 @@ impl Trial<'_> {
         let is_false = self.unless(serving < required, |trial| {
             let updated = trial.replicas.iter().filter(|replica| replica.version == version);
             let ended = updated.filter(|replica| trial.has_ended_unnoticed(replica));
-            (serving + ended.count() >= required).then_some(Exception::TooRecent)
+            // A global update passes over a host that has yet to find a new leader, as it does over a dead one.
+            let is_unheard = |host: &usize| {
+                trial.welcomed_at[*host] + FRESH_MS > now || trial.world.agents[*host].session.is_none()
+            };
+            let unheard = trial
+                .usable_hosts()
+                .filter(|host| trial.case.is_global && serving > 0 && is_unheard(host));
+            (serving + ended.count() + unheard.count() >= required).then_some(Exception::TooRecent)
         });
         self.forbid(is_false, "G6: converged, although the new version does not serve")?;
         let is_looping = |replica: &Replica| replica.version == version && self.is_in_crash_loop(replica);

@@ -162,10 +162,15 @@ impl Trial<'_> {
         if self.is_released(&successor) {
             return Ok(());
         }
-        // The slot's turn began with the first of its new replicas. The later ones are restarts.
+        // The slot's turn began with the first of its new replicas that was not withdrawn. The later ones are restarts.
+        let is_withdrawn =
+            |new: &Replica| new.is_condemned && new.phase == Phase::Assigned && !new.is_rejected;
         let since = self.commanded_at;
         let first = self.replicas[index..].iter().find(|new| {
-            new.slot == successor.slot && new.revision == successor.revision && new.assigned_at >= since
+            new.slot == successor.slot
+                && new.revision == successor.revision
+                && new.assigned_at >= since
+                && !is_withdrawn(new)
         });
         let (slot, began) = (successor.slot, first.unwrap_or(&successor).assigned_at);
         let in_batch = (self.replacements.iter())

@@ -60,6 +60,8 @@ pub(super) struct Trial<'c> {
     pub(super) lost_at: BTreeMap<usize, u64>,
     /// The time at which each lost host last returned.
     pub(super) returned_at: BTreeMap<usize, u64>,
+    /// The time at which each host's latest session began.
+    pub(super) welcomed_at: Vec<u64>,
     /// The port in the operator's file.
     pub(super) port: u16,
     /// The time of the last command.
@@ -151,6 +153,7 @@ impl<'c> Trial<'c> {
             blind: 0..0,
             lost_at: BTreeMap::new(),
             returned_at: BTreeMap::new(),
+            welcomed_at: vec![0; case.nodes],
             port: 8_000,
             commanded_at: 0,
             observed_version: 0,
@@ -293,6 +296,9 @@ impl<'c> Trial<'c> {
             && self.case.plays_ports()
         {
             self.world.agents[*host].engine.set_listening(container, &[]);
+        }
+        if let Event::ToAgent(host, _, LeaderMessage::Welcome(..)) = event {
+            self.welcomed_at[host] = self.world.now;
         }
         let is_update = matches!(event, Event::ToAgent(_, _, LeaderMessage::Update(_)));
         let host = match event {
