@@ -1,7 +1,10 @@
 //! The cases that every run includes, by name. Add the shrunk case of each fault that the check finds.
 
 /// The names of the cases that are expected to fail.
-pub(super) const KNOWN_FAULTS: &[&str] = &[];
+pub(super) const KNOWN_FAULTS: &[&str] = &[
+    // The simulated agents run no trials. A real one reports the task as unconfirmed, and the update then pauses.
+    "crash-in-trial-without-quorum",
+];
 
 #[rustfmt::skip]
 pub(super) const CASES: &[(&str, &str)] = &[
@@ -174,4 +177,6 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("host-dies-before-empty-rollback", "nodes=3 replicas=1 seed=19 migration on-failure=rollback registry-down wait:25 wait:25 crash:1 wait:5 deploy:failed-migration wait:5 cut:1"),
     ("withdrawn-task-begins-no-turn", "nodes=3 replicas=3 volume delay=30 tolerate=40 cut:1 deploy:crashes-late wait:5 heal"),
     ("global-update-passes-over-slow-host", "nodes=3 global start-first seed=28 parallelism=2 deploy:good election"),
+    ("paused-update-leaves-no-node", "nodes=1 global plain volume attempts=3 stackless deploy:fails-on-one-host wait:5 deploy:wrong-constraint"),
+    ("crash-in-trial-without-quorum", "nodes=1 start-first deploy:new-port-crashes wait:2 no-quorum crash:1"),
 ];
