@@ -128,7 +128,7 @@ impl ServiceProgress {
         let state = match rollout.map(|rollout| (rollout.state, rollout.direction)) {
             _ if is_waiting && !service.wants_no_replicas() => Convergence::Blocked,
             Some((RolloutState::Running, _)) if !is_waiting => Convergence::InProgress,
-            Some((RolloutState::Paused, _)) if counts.desired > 0 => Convergence::Paused,
+            Some((RolloutState::Paused, _)) if !service.wants_no_replicas() => Convergence::Paused,
             _ if done + (failed.len() as u64) < counts.desired => Convergence::InProgress,
             _ if done < counts.desired => Convergence::Failed,
             _ if counts.is_monitored || has_tasks_to_stop(tasks, &newest, counts.desired) => {
