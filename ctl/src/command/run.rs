@@ -165,10 +165,7 @@ fn job_from_template(mut template: TaskTemplate, command: Vec<String>) -> Servic
     strip_service_settings(&mut template);
     if !command.is_empty() {
         // The health check, also the image's own, tests the service's process, which the command replaces.
-        template.container.health = Some(HealthCheck {
-            test: vec!["NONE".to_owned()],
-            ..HealthCheck::default()
-        });
+        template.container.health = Some(HealthCheck::disabled());
     }
     job_spec(template, command)
 }

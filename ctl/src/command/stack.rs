@@ -10,6 +10,7 @@ pub mod diff;
 pub mod files;
 mod grants;
 pub mod history;
+mod images;
 mod images_from;
 mod keep;
 mod leftovers;

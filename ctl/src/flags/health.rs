@@ -92,8 +92,5 @@ fn health(spec: &mut ServiceSpec) -> &mut HealthCheck {
 
 /// Disables the health check. `--no-healthcheck=false` returns to the image's own check.
 fn no_healthcheck(spec: &mut ServiceSpec, disable: bool) {
-    container(spec).health = disable.then(|| HealthCheck {
-        test: vec!["NONE".to_owned()],
-        ..HealthCheck::default()
-    });
+    container(spec).health = disable.then(HealthCheck::disabled);
 }

@@ -26,19 +26,19 @@ use shoal_compose::{ConvertedStack, LoadedStack};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{Service, ServiceSpec, TaskTemplate};
-use shoal_proto::object::stack::{GitCommit, StackFailureAction, StackSpec};
+use shoal_proto::object::stack::{GitCommit, StackFailureAction};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_terminal::render::output::{Format, print_line, write_stdout};
 use shoal_terminal::wait::{Goal, WaitArgs, WaitSummary, success_label, suggest_stack_wait};
 use shoal_text::words::short_digests;
 
-use super::build::{BuildMode, DockerCli, build_all};
+use super::build::BuildMode;
 use super::data::{self, LocalData};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
-use super::{backups, commit, grants, images_from, keep, leftovers, outcome, replicas, ship, unset};
-use crate::command::images::{ImageResolver, ResolvePolicy};
+use super::{backups, images, leftovers, outcome, replicas, unset};
+use crate::command::images::ResolvePolicy;
 use crate::command::ingress::route;
 use crate::command::{failover, warn};
 
@@ -190,7 +190,7 @@ pub(super) async fn prepare(
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;
     }
-    let (accepted, commit) = settle_images(
+    let (accepted, commit) = images::settle(
         &mut cluster,
         (&loaded, options),
         &mut converted,
@@ -231,64 +231,6 @@ fn check_prune(loaded: &LoadedStack, options: &PrepareOptions<'_>) -> anyhow::Re
         return Err(usage_error(message));
     }
     Ok(())
-}
-
-/// Builds, keeps or takes the images that have `build:`, and pins the others to digests. The builds and uploads are slow,
-/// so they come last. Returns the credentials to store in the cluster, and the commit of the code.
-async fn settle_images(
-    cluster: &mut ClusterClient,
-    (loaded, options): (&LoadedStack, &PrepareOptions<'_>),
-    converted: &mut ConvertedStack,
-    running: &BTreeMap<String, ServiceSpec>,
-    credentials: &BTreeMap<String, RegistryCredential>,
-) -> anyhow::Result<(Vec<RegistryCredential>, Option<GitCommit>)> {
-    let (spec, mode) = (&mut converted.spec, options.build_mode);
-    let services = spec.services.as_mut_slice();
-    let (settled, commit) = if let Some(source) = options.images_from {
-        images_from::take_images(cluster, (loaded, source), services, running).await?
-    } else if mode.builds() {
-        let names = services.iter().map(|service| service.name.clone());
-        let built = Vec::from_iter(names.filter(|name| build_for(&loaded.builds, name).is_some()));
-        (
-            built,
-            commit::of_deploy(cluster, loaded, services, &[], running).await?,
-        )
-    } else {
-        let kept = keep::keep_images(loaded, services, running, options)?;
-        let commit = commit::of_deploy(cluster, loaded, services, &kept, running).await?;
-        (kept, commit)
-    };
-    let mut resolver = ImageResolver::new(cluster, credentials);
-    let unsettled = spec
-        .services
-        .iter_mut()
-        .filter(|service| !settled.contains(&service.name));
-    resolver.pin_all(unsettled, running, options.resolve).await?;
-    let accepted = resolver.accepted_credentials();
-    if mode.builds() {
-        let unbuilt = StackSpec {
-            on_failure: options.on_failure.or(spec.on_failure),
-            ..spec.clone()
-        };
-        let request = DeployOptions {
-            prune: options.prune,
-            credentials: accepted.clone(),
-            external_volumes: converted.external_volumes.clone(),
-            ..DeployOptions::default()
-        };
-        grants::check(cluster, (loaded, mode), unbuilt, running, request).await?;
-        let docker = DockerCli::default();
-        let built = build_all(&docker, &loaded.builds, &mut spec.services, mode).await?;
-        ship::ship(
-            cluster,
-            &docker,
-            (spec.services.as_slice(), running),
-            &built,
-            mode,
-        )
-        .await?;
-    }
-    Ok((accepted, commit))
 }
 
 /// Warns if `COMPOSE_PROJECT_NAME` would create a second stack from files that are already deployed under

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use shoal_core::state::predicates::has_older_agent;
 use shoal_core::state::{ObjectKey, State};
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::level;
@@ -146,12 +147,7 @@ async fn search_node(
     search: &wire::SearchAccessLog,
 ) -> (NodeId, Result<wire::AccessLogFound, AgentError>) {
     // An older agent would not respond at all.
-    if node
-        .status
-        .description
-        .as_ref()
-        .is_some_and(|agent| agent.level < level::FIFTH)
-    {
+    if has_older_agent(node) {
         let problem = format!("its agent is too old: upgrade it to {}", level::VERSION);
         return (node.id, Err(AgentError::Failed(problem)));
     }
