@@ -7,6 +7,7 @@
 //! hosts. Times are simulated milliseconds. An agent opens a session with the leader, receives its
 //! assignments (the tasks and networks of its node), and sends heartbeats and status reports.
 
+mod probes;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +58,8 @@ pub(crate) enum AgentEvent {
     Connect,
     /// A job finishes. The job number distinguishes it from a cancelled job of the same task.
     JobDone(u64, TaskAction),
+    /// A probe of this task's trial finishes.
+    ProbeDone(TaskId),
     /// A container's health check passes.
     Healthy(String),
     /// A container's program opens these ports.
@@ -114,6 +117,8 @@ pub(crate) struct Agent {
     /// The assignment of each task when its latest job began. Only scripted runs record it.
     job_inputs: BTreeMap<TaskId, Arc<AssignedTask>>,
     job_count: u64,
+    /// The tasks whose trial has a probe in progress.
+    probed: BTreeSet<TaskId>,
     /// Numbers of the jobs that were in progress when the agent stopped.
     orphaned_jobs: BTreeSet<u64>,
     /// Whether the agent has not listed its containers since it started.
@@ -161,6 +166,7 @@ impl Agent {
             jobs: BTreeMap::new(),
             job_inputs: BTreeMap::new(),
             job_count: 0,
+            probed: BTreeSet::new(),
             orphaned_jobs: BTreeSet::new(),
             needs_full_sync: true,
         }
@@ -343,6 +349,7 @@ impl World {
         host.persist();
         host.up = false;
         host.generation += 1;
+        host.probed.clear();
         host.orphaned_jobs
             .extend(std::mem::take(&mut host.jobs).into_values());
         host.drop_session();
@@ -400,6 +407,7 @@ impl World {
             AgentEvent::Heartbeat => self.send_heartbeat(agent),
             AgentEvent::Connect => self.connect(agent),
             AgentEvent::JobDone(number, action) => self.job_done(agent, number, &action),
+            AgentEvent::ProbeDone(task) => self.probe_done(agent, task),
         }
     }
 
@@ -421,6 +429,7 @@ impl World {
             }
             self.start_job(agent, action);
         }
+        self.start_probes(agent);
         if let Some(at) = decided.wake_at {
             self.schedule_reconcile(agent, at);
         }

@@ -82,8 +82,7 @@ fn assigned_task(assignment: &Assignment) -> AssignedTask {
         lease_ms: plan.lease_ms,
         declares_port: plan.declares_port,
         image_pin: plan.image_pin.as_deref().cloned(),
-        // A trial needs the executor's probes, which the simulation lacks.
-        trial_ms: 0,
+        trial_ms: plan.trial_ms,
         templates: {
             let templates = config
                 .contents

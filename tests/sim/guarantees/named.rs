@@ -1,10 +1,7 @@
 //! The cases that every run includes, by name. Add the shrunk case of each fault that the check finds.
 
 /// The names of the cases that are expected to fail.
-pub(super) const KNOWN_FAULTS: &[&str] = &[
-    // The simulated agents run no trials. A real one reports the task as unconfirmed, and the update then pauses.
-    "crash-in-trial-without-quorum",
-];
+pub(super) const KNOWN_FAULTS: &[&str] = &[];
 
 #[rustfmt::skip]
 pub(super) const CASES: &[(&str, &str)] = &[
