@@ -18,6 +18,7 @@ use shoal_proto::object::node::{NodeState, NodeStatus};
 use shoal_proto::object::service::{SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::{Stack, StackSpec};
 use shoal_proto::object::update::RolloutAction;
+use shoal_proto::object::volume::FoundCopy;
 use shoal_proto::spec::backup::{DEFAULT_TIMEOUT_MS, VolumeBackup};
 
 use super::lease::LEASE_MS;
@@ -179,7 +180,12 @@ impl Site<'_> {
 
     pub(super) fn move_volume(&mut self, to: usize, remove_source: bool) -> Reply {
         let mut records: Vec<_> = self.state().volumes_named(&self.volume).cloned().collect();
-        let is_taken = self.disk(to).is_some() || records.iter().any(|volume| volume.node == self.node(to));
+        // Like the handler, this replaces the copy that a failed move has left.
+        let is_left_over = self.world.agents[to].engine.found_copy(&self.volume) == FoundCopy::Filled
+            && (records.iter().filter_map(|volume| volume.relocation.as_ref()))
+                .any(|failed| failed.to == self.node(to));
+        let is_taken = (self.disk(to).is_some() && !is_left_over)
+            || records.iter().any(|volume| volume.node == self.node(to));
         refuse_if(is_taken, "the destination has the volume")?;
         records.retain(|volume| !volume.is_spare() && self.state().node(volume.node).is_some());
         refuse_if(records.len() != 1, "the source is unknown")?;

@@ -136,6 +136,7 @@ pub(super) const NAMED: &[&str] = &[
     "shared-path cut:1 rm-stack deploy write follow:1 write",
     "shared lease cut:1@4000 write election follow:1 write heal",
     "shared-path lease cut:1 write follow:1 write reboot:2 drain:3",
+    "seed=945144 image move-rm:3 move:1@2500 cancel drain:3 crash follow:2",
 ];
 
 /// The phrases of random stories. Each `H` becomes a host, and `D` the host that probably has the data.
