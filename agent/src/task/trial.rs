@@ -1,4 +1,4 @@
-//! The *trial* of a task that an update has created. It lasts for the update's monitor period.
+//! The *trial* of a task that an update or a rollback has created. It lasts for the monitor period.
 //!
 //! ```text
 //! starts ── ready, and unconfirmed ── still listens, and passes one more check ── confirmed

@@ -12,8 +12,8 @@
 //! A task also gets a *start grace* if no other version could serve in its place. Stopping it for a check that has never
 //! passed would then restore nothing, and could interrupt a migration again and again.
 //!
-//! A task of a running update is on *trial* for the monitor period. Its agent then confirms that it still serves, or
-//! reports whether it has changed its data before it failed.
+//! A task of a running update or rollback is on *trial* for the monitor period. Its agent then confirms that it still
+//! serves, or reports whether it has changed its data before it failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -80,7 +80,7 @@ fn start_terms(state: &State, revision: RevisionId) -> Option<StartTerms> {
         0 => DEFAULT_PROGRESS_DEADLINE_MS,
         deadline_ms => deadline_ms,
     };
-    let is_on_trial = replaced.is_some() && !scope.is_paused() && scope.service.release.is_none();
+    let is_on_trial = is_desired && scope.running_rollout().is_some() && scope.service.release.is_none();
     Some(StartTerms {
         trial_ms: if is_on_trial { scope.policy().monitor_ms } else { 0 },
         awaited_ports: awaited_ports(&scope, revision, replaced),
