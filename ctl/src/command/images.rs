@@ -1,5 +1,7 @@
-//! Image checks before a deploy: resolves tags to digests, verifies that images exist, and checks the volumes
-//! they declare.
+//! Image checks before a deploy: resolves tags to digests, and verifies that images exist.
+//!
+//! For each lookup, a node's Engine sends a HEAD for the tag and a GET for the manifest. Docker Hub counts the GET
+//! against its pull limit, and the Engine has no call that sends only the HEAD.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +11,7 @@ use shoal_proto::object::registry::{is_denial, registry_of};
 use shoal_proto::object::service::{Platform, ServiceSpec, TaskTemplate};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::container::PullPolicy;
+use shoal_proto::spec::image::to_familiar;
 
 use super::warn;
 
@@ -33,13 +36,28 @@ pub(super) struct ResolvedImage {
     platforms: Vec<Platform>,
 }
 
+/// An image reference in the form that its usual spellings share, such as `nginx` and `docker.io/library/nginx:latest`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LookupKey {
+    registry: String,
+    reference: String,
+}
+
+impl LookupKey {
+    pub(super) fn of(image: &str) -> Self {
+        Self {
+            registry: registry_of(image).to_owned(),
+            reference: to_familiar(image),
+        }
+    }
+}
+
 /// Resolves image tags to digests, with one registry lookup per image.
 pub(super) struct ImageResolver<'a> {
     cluster: &'a mut ClusterClient,
     /// Credentials by registry host.
     credentials: &'a BTreeMap<String, RegistryCredential>,
-    /// Lookup results by image.
-    cache: BTreeMap<String, ImageLookup>,
+    cache: BTreeMap<LookupKey, ImageLookup>,
 }
 
 impl<'a> ImageResolver<'a> {
@@ -55,12 +73,14 @@ impl<'a> ImageResolver<'a> {
     }
 
     /// Pins each service's image to a digest, as the resolve and pull policies require. `running` holds the
-    /// current specs by name, and `flag` is `--resolve-image`.
+    /// current specs by name, and `flag` is `--resolve-image`. Only a deploy spends a lookup on the warning that the
+    /// cluster's setting keeps an outdated digest.
     pub(super) async fn pin_all(
         &mut self,
         services: impl Iterator<Item = &mut ServiceSpec>,
         running: &BTreeMap<String, ServiceSpec>,
         flag: Option<ResolvePolicy>,
+        is_deploy: bool,
     ) -> anyhow::Result<()> {
         let cluster_always_resolves =
             flag.is_none() && !running.is_empty() && self.cluster.spec().await?.always_resolve_images;
@@ -77,7 +97,7 @@ impl<'a> ImageResolver<'a> {
                 (None, PullPolicy::Missing) if cluster_always_resolves => ResolvePolicy::Always,
                 (flag, _) => flag.unwrap_or(ResolvePolicy::Changed),
             };
-            let warn_if_outdated = flag.is_none() && container.pull == PullPolicy::Missing;
+            let warn_if_outdated = is_deploy && flag.is_none() && container.pull == PullPolicy::Missing;
             match (policy, current) {
                 (ResolvePolicy::Never, None) => {}
                 (ResolvePolicy::Never, Some(current)) => {
@@ -104,7 +124,7 @@ impl<'a> ImageResolver<'a> {
             return Ok(());
         }
         let image = service.template.container.image.clone();
-        let is_first_lookup = !self.cache.contains_key(&image);
+        let is_first_lookup = !self.cache.contains_key(&LookupKey::of(&image));
         let ImageLookup {
             digest,
             platforms,
@@ -133,7 +153,7 @@ impl<'a> ImageResolver<'a> {
         Ok(())
     }
 
-    /// Keeps the digest of `current`, and looks up its platforms if they are unknown. With
+    /// Keeps the digest of `current`, and looks up its platforms if the file no longer sets them. With
     /// `warn_if_outdated`, warns if the tag now points to another digest.
     async fn keep_digest(
         &mut self,
@@ -157,7 +177,8 @@ impl<'a> ImageResolver<'a> {
                     service.name
                 )]);
             }
-            if platforms.is_empty() && !service.template.placement.platforms_explicit {
+            // Other empty platforms stay empty: the Engine returns none for a single OCI manifest.
+            if current.placement.platforms_explicit && !service.template.placement.platforms_explicit {
                 let lookup = self.look_up(&format!("{image}@{digest}")).await?;
                 let failure = &lookup.failure;
                 if !failure.is_empty() {
@@ -175,11 +196,13 @@ impl<'a> ImageResolver<'a> {
 
     /// Queries the registry, unless the result is cached.
     async fn look_up(&mut self, image: &str) -> anyhow::Result<ImageLookup> {
-        if !self.cache.contains_key(image) {
-            let lookup = self.cluster.resolve_image(image, self.credential(image)).await?;
-            self.cache.insert(image.to_owned(), lookup);
+        let key = LookupKey::of(image);
+        if let Some(lookup) = self.cache.get(&key) {
+            return Ok(lookup.clone());
         }
-        Ok(self.cache[image].clone())
+        let lookup = self.cluster.resolve_image(image, self.credential(image)).await?;
+        self.cache.insert(key, lookup.clone());
+        Ok(lookup)
     }
 
     /// Returns the credentials to store in the cluster. One that its registry has refused would replace one that works.
@@ -189,7 +212,7 @@ impl<'a> ImageResolver<'a> {
             let mut lookups = self
                 .cache
                 .iter()
-                .filter(|(image, _)| registry_of(image) == host)
+                .filter(|(key, _)| key.registry == *host)
                 .peekable();
             if lookups.peek().is_some() && lookups.all(|(_, lookup)| is_denial(&lookup.failure)) {
                 warn(&[format!(

@@ -13,6 +13,7 @@ mod copies;
 mod ingress;
 mod lists;
 mod local_data;
+mod lookups;
 mod messages;
 mod names;
 mod outcome;

@@ -12,6 +12,7 @@ use shoal_compose::yaml::emit;
 use shoal_terminal::render::output::write_stdout;
 
 use super::files::ComposeFileArgs;
+use crate::command::images::LookupKey;
 
 /// Arguments of `stack config`.
 #[derive(Debug, Args)]
@@ -48,21 +49,22 @@ pub(crate) async fn run(session: &Session, args: StackConfigArgs) -> anyhow::Res
 /// Returns the image reference of each service, pinned to a digest, by service name.
 async fn pinned_images(session: &Session, loaded: &LoadedStack) -> anyhow::Result<BTreeMap<String, String>> {
     let mut cluster = session.cluster().await?;
-    let mut cache: BTreeMap<&str, String> = BTreeMap::new();
+    let mut digests: BTreeMap<LookupKey, String> = BTreeMap::new();
     let mut images = BTreeMap::new();
     for (name, service) in &loaded.model.services {
         let Some(image) = service.image.as_ref().map(|image| image.value.as_str()) else {
             continue;
         };
-        if !image.contains('@') && !cache.contains_key(image) {
+        if !image.contains('@') && !digests.contains_key(&LookupKey::of(image)) {
             let credential = registry_auth::optional_for_image(image);
             let lookup = cluster.resolve_image(image, credential).await?;
             let Some(digest) = lookup.digest else {
                 anyhow::bail!("services.{name}.image: {image} has no digest: {}", lookup.failure);
             };
-            cache.insert(image, format!("{image}@{digest}"));
+            digests.insert(LookupKey::of(image), digest);
         }
-        let pinned = cache.get(image).cloned().unwrap_or_else(|| image.to_owned());
+        let digest = digests.get(&LookupKey::of(image));
+        let pinned = digest.map_or_else(|| image.to_owned(), |digest| format!("{image}@{digest}"));
         images.insert(name.clone(), pinned);
     }
     Ok(images)

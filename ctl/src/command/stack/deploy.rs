@@ -106,6 +106,8 @@ pub(super) struct PrepareOptions<'a> {
     pub(super) stack: Option<String>,
     pub(super) prune: bool,
     pub(super) resolve: Option<ResolvePolicy>,
+    /// Whether the command is a deploy or its dry run.
+    pub(super) is_deploy: bool,
     pub(super) build_mode: BuildMode,
     /// The stack whose images the services take.
     pub(super) images_from: Option<&'a str>,
@@ -264,6 +266,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         stack: args.stack.clone(),
         prune: args.prune,
         resolve: args.resolve_image,
+        is_deploy: true,
         build_mode: match args {
             _ if !args.files.has_build_flag() => BuildMode::Keep,
             StackDeployArgs { dry_run: true, .. } => BuildMode::Skip,

@@ -71,6 +71,7 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
         stack: args.stack.clone(),
         prune: args.prune,
         resolve: args.resolve_image,
+        is_deploy: false,
         build_mode: BuildMode::Skip,
         images_from: None,
         with_registry_auth: false,

@@ -43,7 +43,9 @@ pub(super) async fn settle(
         .services
         .iter_mut()
         .filter(|service| !settled.contains(&service.name));
-    resolver.pin_all(unsettled, running, options.resolve).await?;
+    resolver
+        .pin_all(unsettled, running, options.resolve, options.is_deploy)
+        .await?;
     let accepted = resolver.accepted_credentials();
     if mode.builds() {
         let unbuilt = StackSpec {

@@ -40,6 +40,7 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
             stack: args.stack.clone(),
             prune: false,
             resolve: args.resolve_image,
+            is_deploy: false,
             build_mode: BuildMode::Skip,
             images_from: None,
             with_registry_auth: args.with_registry_auth,

@@ -15,7 +15,7 @@ const DENIED: i32 = 9;
 const UNNAMED: &str = "api: {build: .}, worker: {image: shop-api}, db: {image: postgres}";
 const UPLOADED: &str = "shop-api:latest-0123456789ab";
 
-fn project(services: &str) -> TempDir {
+pub(super) fn project(services: &str) -> TempDir {
     let folder = tempfile::tempdir().expect("the directory is created");
     let file = format!("name: shop\nservices: {{{services}}}");
     std::fs::write(folder.path().join("compose.yaml"), file).expect("a file is written");
@@ -93,7 +93,7 @@ fn last_deploy(folder: &TempDir) -> wire::DeployStackRequest {
     wire::DeployStackRequest::decode(request.as_slice()).expect("the request is valid")
 }
 
-fn submitted_images(folder: &TempDir) -> Vec<String> {
+pub(super) fn submitted_images(folder: &TempDir) -> Vec<String> {
     let spec = last_deploy(folder).spec.expect("the request has a spec");
     let services = StackSpec::try_from(spec).expect("the spec is valid").services;
     Vec::from_iter(
