@@ -186,8 +186,10 @@ pub struct ObservedContainer {
     pub oom_killed: bool,
     /// The memory limit. Zero means unlimited.
     pub memory_limit_bytes: u64,
-    /// The Engine's error message if the container failed to start.
+    /// The error message if the container failed to start, or its command could not be executed.
     pub error: String,
+    /// Whether the kernel could not execute the container's command.
+    pub is_unexecutable: bool,
     /// The container's address on each network, by network name. Empty unless it is running.
     pub addresses: BTreeMap<String, IpAddr>,
     /// The addresses that work according to the kernel. `None` if the container or its runtime may move them.

@@ -250,6 +250,7 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "Assigned", "image_pin", "a task's image ID"),
     added(5, "Service", "earlier_images", "a task's image ID"),
     added(5, "TaskStatus", "stopped_as_faulty", "the cause of a stop"),
+    added(5, "TaskStatus", "is_unexecutable", "the cause of an exit"),
     added(5, "Reason", "UnconfirmedWriter", "one writer on shared storage"),
     added(5, "Reason", "StopWaits", "the wait of a stop"),
     added(5, "Service", "fallback_set", "the fallback of a release"),

@@ -16,6 +16,7 @@ mod convert;
 mod create;
 mod error_message;
 mod exec;
+mod exec_format;
 mod files;
 mod health_check;
 mod host_path;
@@ -291,7 +292,13 @@ impl Engine for DockerEngine {
             return Ok(None);
         };
         let mounts = anonymous::data_mounts(&response).await?;
-        Ok(convert::observed_container(response).map(|seen| ObservedContainer { mounts, ..seen }))
+        let Some(mut seen) = convert::observed_container(response) else {
+            return Ok(None);
+        };
+        if let Some(error) = exec_format::diagnose(self, &seen).await {
+            (seen.error, seen.is_unexecutable) = (error, true);
+        }
+        Ok(Some(ObservedContainer { mounts, ..seen }))
     }
 
     async fn foreign_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>> {

@@ -318,6 +318,7 @@ impl FakeCore {
             oom_killed: false,
             memory_limit_bytes: plan.resources.limits.memory_bytes,
             error: String::new(),
+            is_unexecutable: false,
             addresses: BTreeMap::new(),
             live_addresses: None,
             is_paused: false,

@@ -145,6 +145,7 @@ fn stand_in(entry: &ListedContainer) -> ObservedContainer {
         oom_killed: false,
         memory_limit_bytes: 0,
         error: String::new(),
+        is_unexecutable: false,
         addresses: entry.addresses.clone(),
         live_addresses: None,
         is_paused: entry.is_paused,

@@ -169,6 +169,7 @@ impl TaskRecord {
             self.stop_cause,
             Some(StopCause::Unhealthy(_) | StopCause::Hook(_))
         );
+        self.status.is_unexecutable = seen.is_unexecutable;
         self.end(state, termination, env.now);
     }
 

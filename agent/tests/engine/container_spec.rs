@@ -51,6 +51,28 @@ fn applies_entrypoint_and_command() {
 }
 
 #[test]
+fn explains_a_command_that_the_kernel_cannot_execute() {
+    const JUNK_IMAGE: &str = "shoal-test/junk:1";
+    let bed = shared();
+    std::fs::write(bed.dir.join("junk"), "not a program\n").expect("file");
+    let packed = std::process::Command::new("tar")
+        .args(["--mode=755", "-cf", "junk.tar", "junk"])
+        .current_dir(&bed.dir)
+        .status();
+    assert!(packed.expect("tar").success());
+    bed.docker(&["import", &bed.dir.join("junk.tar").to_string_lossy(), JUNK_IMAGE]);
+    let (seen, output) = bed.run(&shell_with("", |t| {
+        JUNK_IMAGE.clone_into(&mut t.container.image);
+        t.container.command = Some(strings(&["/junk"]));
+    }));
+    assert!(
+        seen.is_unexecutable && seen.error.starts_with("exec format error: the command is not"),
+        "{seen:?}: {output}"
+    );
+    assert_eq!(bed.run(&shell("echo failed; exit 1")).0.error, "");
+}
+
+#[test]
 fn expands_and_unsets_environment_variables() {
     // A name without a value unsets the image's variable.
     let env = |t: &mut TaskTemplate| {

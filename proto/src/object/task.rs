@@ -260,6 +260,9 @@ pub struct TaskStatus {
     /// Whether the task has failed its trial, and is known to have changed none of its data.
     #[serde(default)]
     pub left_data_unchanged: bool,
+    /// Whether the node's kernel could not execute the task's command, as with an image for another architecture.
+    #[serde(default)]
+    pub is_unexecutable: bool,
 }
 
 impl TaskStatus {
@@ -288,6 +291,7 @@ impl TaskStatus {
             self.stopped_as_faulty = false;
             self.is_unconfirmed = false;
             self.left_data_unchanged = false;
+            self.is_unexecutable = false;
         }
         self
     }

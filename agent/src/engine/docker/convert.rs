@@ -195,6 +195,7 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
         oom_killed: state.oom_killed.unwrap_or(false),
         memory_limit_bytes: memory_limit_bytes.unwrap_or(0),
         error: error_message::simplify(&state.error.unwrap_or_default()),
+        is_unexecutable: false,
         pid,
         default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::from_process),
         addresses: addresses(settings.networks.as_ref()),

@@ -1,5 +1,5 @@
-//! Finds the nodes that rejected a slot's recent tasks, for example for a failed pull, a missing bind source or a
-//! taken port.
+//! Finds the nodes that rejected a slot's recent tasks, for example for a failed pull, a missing bind source, a taken
+//! port or an image for another architecture.
 //!
 //! The slot's next task goes to the best node that has not rejected it. Once there is none, or after a few
 //! rejections, the slot visits the nodes in id order, so it reaches every node that fits.
@@ -27,13 +27,19 @@ pub(super) fn rejecting_nodes(state: &State, task: &Task) -> Vec<NodeId> {
         tasks.filter(|other| digest(other) == digest(task))
     };
     let started = tries()
+        .filter(|other| !is_rejected(other))
         .filter_map(|other| Some((other.status.running_since?, other.id)))
         .max();
-    let is_recent =
-        |other: &&Arc<Task>| could_not_start(other) && Some((other.status.since, other.id)) > started;
+    let is_recent = |other: &&Arc<Task>| is_rejected(other) && Some((other.status.since, other.id)) > started;
     let mut rejected: Vec<_> = tries().filter(is_recent).collect();
     rejected.sort_by_key(|other| (other.status.since, other.id));
     rejected.iter().filter_map(|other| other.plan.node).collect()
+}
+
+/// The Engine starts the container of an image for another architecture, so that task has an exit code, and may even
+/// have been reported as running.
+fn is_rejected(task: &Task) -> bool {
+    could_not_start(task) || (has_crashed(task) && task.status.is_unexecutable)
 }
 
 /// Returns whether a failed task is one of the last few failures of its slot's newest revision. The reaper keeps those
@@ -45,4 +51,44 @@ pub(super) fn is_among_last_failures(state: &State, task: &Task) -> bool {
     };
     later().all(|other| other.plan.revision == task.plan.revision)
         && later().filter(|other| has_crashed(other)).count() < REJECTIONS_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::task::TaskState;
+
+    use super::rejecting_nodes;
+    use crate::fixture::Fixture;
+
+    #[test]
+    fn exec_format_error_is_a_rejection_even_if_the_task_was_seen_running() {
+        for is_unexecutable in [true, false] {
+            let mut fixture = Fixture::new();
+            let (nodes, web) = ([fixture.node(), fixture.node()], fixture.service("web", 1));
+            let failed = nodes.map(|node| {
+                fixture.now = fixture.now + 1_000;
+                fixture.task_with(web, 1, Some(node), |task| {
+                    task.status.state = TaskState::Failed;
+                    task.status.running_since = Some(task.status.since);
+                    task.status.exit_code = Some(255);
+                    task.status.is_unexecutable = is_unexecutable;
+                })
+            });
+            let next = fixture.task_with(web, 1, None, |task| {
+                task.status.state = TaskState::New;
+                let reason = Reason::TaskEnded {
+                    exit_code: Some(255),
+                    message: String::new(),
+                };
+                task.plan.replaces = Some(Box::new((failed[1], reason)));
+            });
+            let expected = if is_unexecutable {
+                nodes.to_vec()
+            } else {
+                Vec::new()
+            };
+            assert_eq!(rejecting_nodes(&fixture.state, &fixture.get_task(next)), expected);
+        }
+    }
 }

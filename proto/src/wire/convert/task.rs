@@ -42,7 +42,7 @@ messages! {
         since as since_ms,
         running_since as running_since_ms,
         epoch, reason, fault, exit_code, container, healthy, listening, mounts, lease_ms, image_id, stopped_as_faulty,
-        is_unconfirmed, left_data_unchanged,
+        is_unconfirmed, left_data_unchanged, is_unexecutable,
     };
 }
 
