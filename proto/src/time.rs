@@ -5,6 +5,9 @@ use std::ops::Add;
 
 use serde::{Deserialize, Serialize};
 
+/// Converts between timestamps and the times of log lines, which are in nanoseconds.
+pub const NS_PER_MS: u64 = 1_000_000;
+
 /// Milliseconds since the Unix epoch, in cluster time. Cluster time is the leader's clock, adjusted so that
 /// it never goes back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

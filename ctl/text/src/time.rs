@@ -4,13 +4,11 @@ use std::time::Duration;
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use shoal_proto::time::Timestamp;
+use shoal_proto::time::{NS_PER_MS, Timestamp};
 use shoal_proto::value::InvalidValue;
 
 use crate::values;
 use crate::words::count_of;
-
-const NS_PER_MS: u64 = 1_000_000;
 
 /// Formats a timestamp in the local time zone with a `strftime` format.
 pub fn local_time(at: Timestamp, format: &str) -> String {

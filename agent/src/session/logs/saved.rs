@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use shoal_proto::id::{ServiceId, TaskId};
 use shoal_proto::limits::CLOCK_TOLERANCE_MS;
+use shoal_proto::time::NS_PER_MS;
 use shoal_proto::wire::{self, LogLine};
 
 use super::{LineStream, LogSource, LoggedTask, incomplete_notice, notice_stream, task_log};
@@ -12,7 +13,6 @@ use crate::log_archive::{LogArchive, SavedLog};
 
 /// The number of saved logs that a request with a tail reads. Each must be decompressed from its start.
 const TAILED_LOGS_MAX: usize = 10;
-const NS_PER_MS: u64 = 1_000_000;
 
 /// Returns the logs of the requested services' removed tasks, and notices for those that are missing. Leaves out
 /// the tasks that the request names, so that no log is read twice.

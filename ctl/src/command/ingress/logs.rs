@@ -7,7 +7,7 @@ use shoal_client::exit::Exit;
 use shoal_client::session::Session;
 use shoal_client::view::ListItem;
 use shoal_client::{clock, inspect};
-use shoal_proto::time::Timestamp;
+use shoal_proto::time::{NS_PER_MS, Timestamp};
 use shoal_proto::value::InvalidValue;
 use shoal_terminal::render::format::{ListFormat, ListFormatParser};
 use shoal_terminal::render::output::{PrintArgs, print_list, write_stdout};
@@ -25,7 +25,6 @@ pub(super) const HELP: &str = "Examples:\n  shoal ingress logs shop.example.com\
      The log is off until `shoal ingress update --access-log on`. Requests for the health path are left out.";
 
 const HEADERS: [&str; 7] = ["TIME", "NODE", "CLIENT", "STATUS", "DURATION", "TASK", "REQUEST"];
-const NS_PER_MS: u64 = 1_000_000;
 
 /// Arguments of `ingress logs`.
 #[derive(Debug, Args)]
