@@ -3,8 +3,8 @@
 //! The caller assigns a `Goal` to each service or node id. Each iteration of the wait loop then:
 //!
 //! 1. Fetches the services and tasks, and computes a `Progress` for each goal.
-//! 2. Updates the display and checks whether the wait is over.
-//! 3. Prints the first failure of each service, with the end of the task's log.
+//! 2. Prints each failure with a new cause, with the end of the task's log.
+//! 3. Updates the display and checks whether the wait is over.
 //! 4. Waits for the next change in the cluster.
 //!
 //! The timeout measures time without progress, not total time, and only a state that has not been seen before
@@ -147,7 +147,7 @@ where
     follow(cluster, goals, &mut WaitSummary::start(args), is_complete).await
 }
 
-/// Like [`until_complete`], and records the replaced tasks in `summary`.
+/// Like [`until_complete`], and records the replaced tasks and the printed failures in `summary`.
 pub async fn follow(
     cluster: &mut ClusterClient,
     goals: BTreeMap<String, Goal>,
@@ -201,10 +201,10 @@ pub async fn follow(
             {
                 waiting.skip_unhealthy(&mut snapshots);
             }
+            report::print_new_failures(cluster, &waiting.display, &mut summary.reported, &snapshots).await;
             if let Some(outcome) = waiting.step(snapshots) {
                 return anyhow::Ok(Some(outcome));
             }
-            report::print_new_failures(cluster, &mut waiting).await;
             changes.next(cluster).await;
             Ok(None)
         };
@@ -213,7 +213,7 @@ pub async fn follow(
             _ = &mut interrupted => Some(WaitOutcome::Interrupted),
         };
         if let Some(outcome) = outcome {
-            return report::finish(cluster, &mut waiting, outcome).await;
+            return report::finish(cluster, &waiting, outcome, summary).await;
         }
     }
 }
@@ -280,10 +280,6 @@ struct WaitState {
     crash_timeout: Duration,
     /// Start of the period in which only crashing services and their dependents have remained.
     crashing_since: Option<Instant>,
-    /// The services for which a failure has been printed.
-    printed_failures: BTreeSet<String>,
-    /// The rollback and pause messages that have been printed.
-    printed_decisions: BTreeSet<String>,
 }
 
 impl WaitState {
@@ -305,8 +301,6 @@ impl WaitState {
             down_nodes: BTreeSet::new(),
             crash_timeout,
             crashing_since: None,
-            printed_failures: BTreeSet::new(),
-            printed_decisions: BTreeSet::new(),
         }
     }
 
@@ -524,19 +518,24 @@ impl WaitState {
         has_lasted.then(|| outcome(left.iter().map(describe).collect::<Vec<_>>().join("; ")))
     }
 
-    /// Returns the failed services, each with its most recent failed task. That task may already have been
-    /// replaced.
-    fn failed_services(&self) -> impl Iterator<Item = (&Progress, &TaskFailure)> {
-        let has_failed = |progress: &&Progress| match progress.state {
-            ProgressState::Paused(_) | ProgressState::Failed(_) | ProgressState::RolledBack(_) => true,
+    /// Returns whether the service has failed. An earlier or requested rollback is no failure.
+    fn has_failed(&self, progress: &Progress) -> bool {
+        match progress.state {
+            ProgressState::Paused(_) | ProgressState::Failed(_) => true,
+            ProgressState::RolledBack(_) => self.goals.get(&progress.id) == Some(&Goal::Converged),
             ProgressState::InProgress => progress.is_crashing,
             ProgressState::Converged | ProgressState::Blocked(_) | ProgressState::AwaitingPromotion(_) => {
                 false
             }
-        };
+        }
+    }
+
+    /// Returns the failed services, each with its most recent failed task. That task may already have been
+    /// replaced.
+    fn failed_services(&self) -> impl Iterator<Item = (&Progress, &TaskFailure)> {
         self.snapshots
             .iter()
-            .filter(has_failed)
+            .filter(|progress| self.has_failed(progress))
             .filter_map(|progress| Some((progress, progress.failed.as_ref()?)))
     }
 

@@ -36,8 +36,8 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
     // A small terminal still shows all services, one per line.
     let deploy = "stty cols 50 rows 10; shoal stack deploy --resolve-image never -c /root/many.yaml many";
     // `script` runs the command on a pseudo-terminal.
-    let deploy_on_terminal = |term: &str| format!("TERM={term} script -qec '{deploy}' /dev/null");
-    let output = expect_output(cluster, &deploy_on_terminal("xterm"), SUCCESS, &["converged"])?;
+    let on_terminal = |term: &str, command: &str| format!("TERM={term} script -qec '{command}' /dev/null");
+    let output = expect_output(cluster, &on_terminal("xterm", deploy), SUCCESS, &["converged"])?;
     for number in 1..=8 {
         assert!(
             output.contains(&format!("many_svc{number}  ████████  2/2 running")),
@@ -47,11 +47,11 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
     // A terminal without cursor movement gets plain lines.
     expect_output(
         cluster,
-        &deploy_on_terminal("dumb"),
+        &on_terminal("dumb", "shoal service wait many_svc8"),
         SUCCESS,
         &["many_svc8: 2/2 running", "converged"],
     )?;
-    // Without a terminal, each change is one line on stderr, and ids go to stdout.
+    // Without a terminal, progress lines go to stderr, and ids go to stdout.
     let started = Instant::now();
     let out = cluster.shoal("service create --name single --no-resolve-image shoal/idle:1")?;
     assert_eq!(out.stdout.lines().count(), 1, "{}", out.text());
@@ -123,7 +123,7 @@ fn update_on_a_terminal_shows_changing_tasks_and_ends_with_totals(cluster: &Clus
     let (_, error) = screen.rsplit_once("error: ").unwrap_or_default();
     let last = Vec::from_iter(error.split_whitespace()).join(" ");
     assert!(
-        last.contains("was rolled back") && last.ends_with(", 1 task replaced)"),
+        last.contains("was rolled back") && last.contains(", 1 task replaced); next: `shoal why solo_web`"),
         "{screen}"
     );
     cluster.ok("stack rm solo").map(drop)
@@ -230,11 +230,9 @@ fn task_failure_shows_its_reason_and_log_tail(cluster: &Cluster) -> Result<()> {
         ROLLOUT_FAILED,
         &["bad.1 | out of cheese", "1 of 1 attempts made"],
     )?;
-    let failed = text
-        .lines()
-        .filter(|line| line.starts_with("bad: 0/1 running; bad.1 failed"))
-        .count();
-    assert!(failed <= 1, "the same failure is printed repeatedly: {text}");
+    for once in ["bad.1 failed on h1", "bad.1 | out of cheese"] {
+        assert_eq!(text.matches(once).count(), 1, "{text}");
+    }
     cluster.ok("service rm bad").map(drop)
 }
 

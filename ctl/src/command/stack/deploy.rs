@@ -517,12 +517,23 @@ fn unpause_flag(paused: &Rollout) -> &'static str {
     }
 }
 
+/// Lists the objects that changed or, if there are none, the unchanged services.
+fn change_lines(changes: &[StackChange]) -> Vec<String> {
+    let is_change = |change: &StackChange| change.action != "unchanged";
+    let has_changes = changes.iter().any(is_change);
+    let shown = changes.iter().filter(|change| match has_changes {
+        true => is_change(change),
+        false => change.kind == "service",
+    });
+    shown.map(StackChange::summary).collect()
+}
+
 /// Prints the changes that were applied.
 pub(super) fn print_result(stack: &str, deployed: &DeployResult, format: Format) {
     let changes = plan::from_deployment(deployed);
     match format {
         Format::Table => {
-            print_lines(deployed.changes.iter().map(StackChange::summary));
+            print_lines(change_lines(&deployed.changes));
             print_line(format!("stack {stack} is at revision {}", deployed.revision));
         }
         Format::Json => print_lines(plan::render::deployment_json(stack, deployed, &changes)),

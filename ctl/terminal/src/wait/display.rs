@@ -1,8 +1,9 @@
-//! Displays progress: redrawn in place on a terminal, one line per change in a pipe, or as JSON lines.
+//! Displays progress: redrawn in place on a terminal, as a short log in a pipe, or as JSON lines.
 //!
 //! Progress is counted in slots. A slot is one replica of a service, such as `web.2`.
 
 mod layout;
+mod milestones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,10 +16,11 @@ use shoal_text::time::local_time;
 use tokio::time::{Instant, timeout};
 
 use self::layout::{Screen, lines};
+use self::milestones::Milestones;
 use crate::render::output::print_line;
 use crate::wait::progress::{Progress, ProgressState, SlotStatus};
 
-/// Maximum number of lines remembered per service for deduplication.
+/// Maximum number of JSON lines remembered per service for deduplication.
 const MAX_LINES: usize = 1_000;
 /// Time without output after which the line mode prints a "still waiting" line. It doubles with each such line.
 const FIRST_REMINDER: Duration = Duration::from_secs(15);
@@ -32,7 +34,7 @@ const SLOW_READ: Duration = Duration::from_secs(2);
 pub enum ProgressMode {
     /// No progress output.
     Quiet,
-    /// One line per change, for pipes and logs.
+    /// One line per advance or lasting wait, for pipes and logs.
     Lines,
     /// A bar per service and a row per changing task, redrawn in place.
     Live,
@@ -56,14 +58,15 @@ impl ProgressMode {
 pub struct ProgressDisplay {
     mode: ProgressMode,
     bar: ProgressBar,
-    /// The lines already printed, by service or node id.
+    milestones: Milestones,
+    /// The JSON lines already printed, by service or node id.
     printed: BTreeMap<String, PrintedLines>,
     last_line_at: Instant,
     remind_after: Duration,
     _prompts: Option<PromptListener>,
 }
 
-/// The lines printed for a service since its slot count last changed. Used to suppress repeats, such as
+/// The JSON lines printed for a service since its slot count last changed. Used to suppress repeats, such as
 /// identical failures.
 #[derive(Debug, Default)]
 struct PrintedLines {
@@ -131,6 +134,7 @@ impl ProgressDisplay {
         Self {
             mode,
             bar,
+            milestones: Milestones::default(),
             printed: BTreeMap::new(),
             last_line_at: Instant::now(),
             remind_after: FIRST_REMINDER,
@@ -143,7 +147,8 @@ impl ProgressDisplay {
         match self.mode {
             ProgressMode::Quiet => {}
             ProgressMode::Live => self.draw(services, None),
-            ProgressMode::Lines | ProgressMode::Json => self.show_lines(services),
+            ProgressMode::Lines => self.show_lines(services),
+            ProgressMode::Json => self.show_json(services),
         }
     }
 
@@ -165,16 +170,20 @@ impl ProgressDisplay {
     }
 
     fn show_lines(&mut self, services: &[Progress]) {
+        let now = Instant::now();
+        for progress in services {
+            for line in self.milestones.record(progress, now) {
+                self.last_line_at = now;
+                self.print(&line);
+            }
+        }
+    }
+
+    fn show_json(&mut self, services: &[Progress]) {
         for progress in services {
             let printed = self.printed.entry(progress.id.clone()).or_default();
-            if !printed.record(progress) {
-                continue;
-            }
-            self.last_line_at = Instant::now();
-            if self.mode == ProgressMode::Json {
+            if printed.record(progress) {
                 print_line(to_json(progress));
-            } else {
-                self.print(&progress.summary());
             }
         }
     }

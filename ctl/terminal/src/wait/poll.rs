@@ -38,6 +38,7 @@ pub(super) async fn poll(
             let id = row.service.id.to_string();
             let tasks: &[TaskRow] = tasks.get(&id).map_or(&[], Vec::as_slice);
             let mut progress = progress::for_service(row, tasks);
+            progress.is_unchanged = goals.get(&id) == Some(&Goal::Unchanged);
             let is_moving =
                 |row: &TaskRow| row.task.plan.moves_to.is_some() && row.task.plan.desired.wants_to_run();
             match goals.get(&id) {

@@ -36,6 +36,7 @@ pub use changing::ChangingTask;
 pub use drain::for_drain;
 pub(super) use health::hold_if_impaired;
 pub use release::ReleaseStatus;
+pub(super) use text::without_numbers;
 
 /// A snapshot of the progress of one service or draining node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -83,6 +84,8 @@ pub struct Progress {
     pub is_impaired: bool,
     /// A clause that qualifies a success, such as `web is degraded`.
     pub caveat: Option<String>,
+    /// Whether the request left the service's tasks as they were.
+    pub is_unchanged: bool,
 }
 
 /// The state that the slots must reach.
@@ -129,6 +132,8 @@ pub struct TaskFailure {
     pub name: String,
     /// The node, the exit code and the reason, as a sentence.
     pub message: String,
+    /// Equal for tasks that failed in the same way.
+    pub cause: String,
     /// Whether the task had a container, and so may have a log.
     pub has_log: bool,
     /// Whether the task ended before its process existed, as after a failed pull.
@@ -237,6 +242,9 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
             .filter(|ms| *ms > 0 && state == ProgressState::InProgress)
             .map(|ms| ms.next_multiple_of(1_000)),
         state,
+        decision: safety_wait(tasks)
+            .or_else(|| decision(row, failed.as_ref()))
+            .or_else(|| stop_first_notice(row)),
         failed,
         replaced: latest
             .map(|rollout| changing::replaced_slots(rollout, tasks))
@@ -246,9 +254,6 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
             .filter(|it| (it.direction, it.state) == (RolloutDirection::Update, RolloutState::Running))
             .and_then(|rollout| Some(rollout.reason.as_ref()?.to_string())),
         is_crashing: row.status.crashing > 0 && rollout.is_none(),
-        decision: safety_wait(tasks)
-            .or_else(|| decision(row))
-            .or_else(|| stop_first_notice(row)),
         down_nodes: down_nodes(tasks.iter()),
         ..Progress::default()
     }
@@ -287,14 +292,17 @@ fn down_nodes<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> BTreeSet<String> 
 }
 
 /// Returns the message for a rollback or pause that the cluster started by itself. Returns `None` if an
-/// operator requested it.
-fn decision(row: &ServiceRow) -> Option<String> {
+/// operator requested it. Omits the reason if there is a failed task, whose own message has it.
+fn decision(row: &ServiceRow, failed: Option<&TaskFailure>) -> Option<String> {
     let (name, rollout) = (&row.service.name, row.service.rollout.as_ref()?);
     let reason = rollout
         .reason
         .as_ref()
         .filter(|reason| !matches!(reason, Reason::Operator(_)))?;
     let text = match (rollout.direction, rollout.state) {
+        (RolloutDirection::Rollback, RolloutState::Running) if failed.is_some() => {
+            format!("{name}: rolling back")
+        }
         (RolloutDirection::Rollback, RolloutState::Running) => {
             format!("{name}: rolling back, because {reason}")
         }
@@ -367,6 +375,7 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
         task: last.task.id.to_string(),
         name,
         message: escape::line(message.trim_end_matches(": ")),
+        cause: format!("{:?} {}", status.exit_code, without_numbers(&note)),
         has_log: status.container.is_some(),
         could_not_start: status.running_since.is_none() && status.exit_code.is_none(),
         is_recovered: tasks.iter().any(recovers),

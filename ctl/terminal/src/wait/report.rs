@@ -1,6 +1,6 @@
 //! Reports failed tasks during a wait, and converts the outcome of the wait into an exit code.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -10,7 +10,7 @@ use shoal_text::escape;
 use shoal_text::values::format_duration;
 use shoal_text::words::short_digests;
 
-use super::{WaitOutcome, WaitState};
+use super::{WaitOutcome, WaitState, WaitSummary};
 use crate::wait::display::ProgressDisplay;
 use crate::wait::progress::{Progress, ProgressState, TaskFailure};
 
@@ -18,8 +18,10 @@ use crate::wait::progress::{Progress, ProgressState, TaskFailure};
 const LOG_LINES: u64 = 20;
 /// Timeout for fetching those log lines.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of services for which one wait prints a failure.
-const MAX_FAILURES: usize = 5;
+/// Maximum number of services for which one command prints failures.
+const MAX_FAILED_SERVICES: usize = 5;
+/// Maximum number of different failures printed per service.
+const MAX_CAUSES: usize = 3;
 const CONTINUES: &str = "the operation continues in the background";
 
 /// Error context that marks a wait as ended by the crash timeout, before the managers have decided an outcome.
@@ -43,39 +45,71 @@ pub fn without_advice(error: &anyhow::Error) -> anyhow::Error {
     )
 }
 
-/// Prints the first failed task of each service, and any rollback or pause that the cluster has started.
-pub(super) async fn print_new_failures(cluster: &mut ClusterClient, waiting: &mut WaitState) {
-    if !waiting.display.is_text() {
-        return;
-    }
-    let pending = waiting
-        .snapshots
-        .iter()
-        .filter(|progress| progress.state.is_pending());
-    let failures = pending.filter_map(|progress| Some((progress, progress.failed.as_ref()?)));
-    let failures = clone_failures(failures.filter(|(_, failure)| !failure.is_recovered));
-    report(cluster, waiting, failures).await;
+/// The failures and decisions that a command has printed, in all of its waits.
+#[derive(Debug, Default)]
+pub(super) struct Reported {
+    /// The causes of the failures, by service id.
+    causes: BTreeMap<String, BTreeSet<String>>,
+    /// For each service id, the failed task from which it had already recovered at the first poll.
+    earlier_failures: BTreeMap<String, Option<String>>,
+    decisions: BTreeSet<String>,
 }
 
-/// Copies each failure with its service id, so that the caller can then borrow the wait state mutably.
-fn clone_failures<'a>(
-    failures: impl Iterator<Item = (&'a Progress, &'a TaskFailure)>,
-) -> Vec<(String, TaskFailure)> {
-    failures
-        .map(|(progress, failure)| (progress.id.clone(), failure.clone()))
-        .collect()
+impl Reported {
+    /// Returns the service's latest failure, unless the service is done or had recovered from it before the wait.
+    fn current_failure<'p>(&mut self, progress: &'p Progress) -> Option<&'p TaskFailure> {
+        let failure = progress.failed.as_ref();
+        let recovered = || failure.filter(|it| it.is_recovered).map(|it| it.task.clone());
+        let earlier = self
+            .earlier_failures
+            .entry(progress.id.clone())
+            .or_insert_with(recovered);
+        let is_open = progress.state.is_pending() || matches!(progress.state, ProgressState::Paused(_));
+        failure.filter(|failure| is_open && earlier.as_ref() != Some(&failure.task))
+    }
+
+    /// Records a failure, and returns whether to print it.
+    fn record(&mut self, service: &str, failure: &TaskFailure) -> bool {
+        if self.causes.len() >= MAX_FAILED_SERVICES && !self.causes.contains_key(service) {
+            return false;
+        }
+        let causes = self.causes.entry(service.to_owned()).or_default();
+        causes.len() < MAX_CAUSES && causes.insert(failure.cause.clone())
+    }
+}
+
+/// Prints each failure with a new cause, and any rollback or pause that the cluster has started.
+pub(super) async fn print_new_failures(
+    cluster: &mut ClusterClient,
+    display: &ProgressDisplay,
+    reported: &mut Reported,
+    snapshots: &[Progress],
+) {
+    if display.is_text() {
+        let failures = snapshots
+            .iter()
+            .filter_map(|progress| Some((progress, reported.current_failure(progress)?)))
+            .collect();
+        report(cluster, display, reported, failures, snapshots).await;
+    }
 }
 
 /// Prints the failures and the rollback or pause messages that have not been printed yet.
-async fn report(cluster: &mut ClusterClient, waiting: &mut WaitState, failures: Vec<(String, TaskFailure)>) {
-    for (service, failure) in failures {
-        if waiting.printed_failures.len() < MAX_FAILURES && waiting.printed_failures.insert(service) {
-            print_failure(cluster, &waiting.display, &failure).await;
+async fn report(
+    cluster: &mut ClusterClient,
+    display: &ProgressDisplay,
+    reported: &mut Reported,
+    failures: Vec<(&Progress, &TaskFailure)>,
+    snapshots: &[Progress],
+) {
+    for (progress, failure) in failures {
+        if reported.record(&progress.id, failure) {
+            print_failure(cluster, display, failure).await;
         }
     }
-    for decision in waiting.snapshots.iter().flat_map(|progress| &progress.decision) {
-        if waiting.printed_decisions.insert(decision.clone()) {
-            waiting.display.print(&short_digests(decision));
+    for decision in snapshots.iter().flat_map(|progress| &progress.decision) {
+        if reported.decisions.insert(decision.clone()) {
+            display.print(&short_digests(decision));
         }
     }
 }
@@ -116,26 +150,24 @@ fn print_manual_pause(snapshots: &[Progress], instructions: &BTreeSet<String>) {
     }
 }
 
-async fn report_last_failures(cluster: &mut ClusterClient, waiting: &mut WaitState) {
-    let failures = clone_failures(waiting.failed_services());
-    report(cluster, waiting, failures).await;
-    if let Some((progress, failure)) = waiting.failed_services().next() {
-        let log_hint = format!(
-            ", or `shoal service logs {}` for the failed task's full log",
-            failure.task
-        );
-        let log_hint = if failure.has_log { log_hint.as_str() } else { "" };
-        waiting
-            .display
-            .print(&format!("next: `shoal why {}`{log_hint}", progress.name));
-    }
+/// Returns the commands that explain the first failed service.
+fn next_step(waiting: &WaitState) -> Option<String> {
+    let mut snapshots = waiting.snapshots.iter();
+    let failed = (snapshots.clone().find(|progress| waiting.has_failed(progress)))
+        .or_else(|| snapshots.find(|progress| progress.is_impaired))?;
+    let name = &failed.name;
+    Some(match &failed.failed {
+        Some(failure) if failure.has_log => format!("`shoal why {name}`, or `shoal service logs {name}`"),
+        _ => format!("`shoal why {name}`"),
+    })
 }
 
 /// Stops the display, prints any remaining failures, and converts the outcome into the result of the command.
 pub(super) async fn finish(
     cluster: &mut ClusterClient,
-    waiting: &mut WaitState,
+    waiting: &WaitState,
     outcome: WaitOutcome,
+    summary: &mut WaitSummary,
 ) -> anyhow::Result<Exit> {
     waiting.display.finish();
     if matches!(
@@ -144,8 +176,18 @@ pub(super) async fn finish(
             | WaitOutcome::Failed(_)
             | WaitOutcome::Crashing(_)
             | WaitOutcome::CannotStart(_)
+            | WaitOutcome::Impaired(_)
     ) {
-        report_last_failures(cluster, waiting).await;
+        let failures = waiting.failed_services().collect();
+        report(
+            cluster,
+            &waiting.display,
+            &mut summary.reported,
+            failures,
+            &waiting.snapshots,
+        )
+        .await;
+        summary.next_step = summary.next_step.take().or_else(|| next_step(waiting));
     }
     let unfinished = waiting.first_unfinished();
     let hint = unfinished.map_or(String::new(), |progress| {
@@ -200,4 +242,56 @@ pub(super) async fn finish(
         }
     };
     Err(ExitError::with(exit, escape::line(&message)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Progress, ProgressState, Reported, TaskFailure};
+
+    /// Returns whether a poll prints the failure of `task`.
+    fn prints(
+        reported: &mut Reported,
+        state: ProgressState,
+        task: &str,
+        cause: &str,
+        is_recovered: bool,
+    ) -> bool {
+        let progress = Progress {
+            state,
+            failed: Some(TaskFailure {
+                task: task.to_owned(),
+                cause: cause.to_owned(),
+                is_recovered,
+                ..TaskFailure::default()
+            }),
+            ..Progress::default()
+        };
+        let failure = reported.current_failure(&progress);
+        failure.is_some_and(|failure| reported.record(&progress.id, failure))
+    }
+
+    #[test]
+    fn each_cause_is_printed_once_also_while_the_update_is_held_or_paused() {
+        for state in [ProgressState::InProgress, ProgressState::Paused(String::new())] {
+            let mut reported = Reported::default();
+            let crashes = [
+                ("a", "exit"),
+                ("b", "exit"),
+                ("c", "memory"),
+                ("d", "memory"),
+                ("e", "exit"),
+            ];
+            let printed =
+                crashes.map(|(task, cause)| prints(&mut reported, state.clone(), task, cause, false));
+            assert_eq!(printed, [true, false, true, false, false]);
+        }
+    }
+
+    #[test]
+    fn recovered_failure_is_printed_only_if_it_happened_during_the_wait() {
+        let mut reported = Reported::default();
+        let printed =
+            ["a", "a", "b"].map(|task| prints(&mut reported, ProgressState::InProgress, task, "exit", true));
+        assert_eq!(printed, [false, false, true]);
+    }
 }

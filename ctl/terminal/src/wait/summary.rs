@@ -1,4 +1,4 @@
-//! The last line of a command that waits: the result, the time taken and the number of tasks replaced.
+//! The last line of a command that waits: the result, the time taken, the number of tasks replaced and the next step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::WaitArgs;
 use super::progress::{Phase, Progress};
+use super::report::Reported;
 
 /// The totals of a command, which may wait twice: for a deploy, and then for its rollback.
 pub struct WaitSummary {
@@ -19,6 +20,9 @@ pub struct WaitSummary {
     replaced: BTreeMap<String, BTreeSet<SlotKey>>,
     /// The caveat of each service at its latest poll, by name.
     caveats: BTreeMap<String, String>,
+    pub(super) reported: Reported,
+    /// The commands to run after a failure.
+    pub(super) next_step: Option<String>,
 }
 
 impl WaitSummary {
@@ -28,6 +32,8 @@ impl WaitSummary {
             started_at: Instant::now(),
             replaced: BTreeMap::new(),
             caveats: BTreeMap::new(),
+            reported: Reported::default(),
+            next_step: None,
         }
     }
 
@@ -49,19 +55,13 @@ impl WaitSummary {
         }
     }
 
-    /// Prints the last line, which starts with `label` after a success. An error is itself the last line, so the
-    /// totals are added to its message.
+    /// Prints the last line, which starts with `label` after a success. An error is itself the last line.
     pub fn finish(&self, label: Option<&str>, result: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
+        let exit = result.map_err(|error| self.close(error))?;
         if !self.args.prints_status() {
-            return result;
+            return Ok(exit);
         }
         let totals = self.totals();
-        let exit = result.map_err(|error| {
-            ExitError::with(
-                exit::from_error(&error),
-                short_digests(&format!("{error:#} (after {totals})")),
-            )
-        })?;
         match (exit, label) {
             (Exit::Success, Some(label)) if !self.caveats.is_empty() => {
                 let caveats = Vec::from_iter(self.caveats.values().map(String::as_str));
@@ -72,6 +72,19 @@ impl WaitSummary {
             _ => {}
         }
         Ok(exit)
+    }
+
+    /// Adds the totals, unless progress is hidden, and the next step to an error.
+    fn close(&self, error: anyhow::Error) -> anyhow::Error {
+        if !self.args.prints_status() && self.next_step.is_none() {
+            return error;
+        }
+        let mut message = format!("{error:#}");
+        if self.args.prints_status() {
+            message = short_digests(&format!("{message} (after {})", self.totals()));
+        }
+        message.extend(self.next_step.as_ref().map(|step| format!("; next: {step}")));
+        ExitError::with(exit::from_error(&error), message)
     }
 
     /// Formats the time and, if there was a rollout, the count: `14s, 3 tasks replaced`.

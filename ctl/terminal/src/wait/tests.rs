@@ -33,7 +33,12 @@ fn waiting(states: &[ProgressState]) -> WaitState {
 #[test]
 fn reports_failed_tasks_only_for_failed_services() {
     let reason = || "1 of 1 slots failed".to_owned();
-    let mut waiting = waiting(&[ProgressState::Paused(reason()), ProgressState::Converged]);
+    let mut waiting = waiting(&[
+        ProgressState::Paused(reason()),
+        ProgressState::Converged,
+        ProgressState::RolledBack(reason()),
+    ]);
+    waiting.goals.insert("2".to_owned(), Goal::Unchanged);
     for progress in &mut waiting.snapshots {
         progress.failed = Some(TaskFailure {
             name: format!("{}.1", progress.name),
@@ -47,7 +52,7 @@ fn reports_failed_tasks_only_for_failed_services() {
     assert_eq!(
         failed_tasks,
         ["s0.1"],
-        "earlier task failures of a converged service are not reported"
+        "earlier task failures of a converged or unchanged service are not reported"
     );
 }
 

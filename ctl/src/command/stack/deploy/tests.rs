@@ -16,7 +16,7 @@ use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 use shoal_terminal::wait::Goal;
 
-use super::{goal, still_paused_rollout, unpause_flag};
+use super::{change_lines, goal, still_paused_rollout, unpause_flag};
 use crate::command::images::{resolved_image_of, set_resolved_image};
 
 /// Returns the service `shop_web` at this revision, optionally with a rollout to it from revision 1.
@@ -157,4 +157,21 @@ fn drops_a_platform_removed_from_the_file() {
             running.container.image_digest
         );
     }
+}
+
+#[test]
+fn result_lists_unchanged_services_only_if_nothing_changed() {
+    let change = |action: &str, kind: &str, name: &str| StackChange {
+        action: action.to_owned(),
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        ..StackChange::default()
+    };
+    let changes = [
+        change("unchanged", "network", "default"),
+        change("unchanged", "service", "db"),
+        change("updated", "service", "web"),
+    ];
+    assert_eq!(change_lines(&changes), ["updated service web"]);
+    assert_eq!(change_lines(&changes[..2]), ["unchanged service db"]);
 }

@@ -171,6 +171,7 @@ mod tests {
             node: "h1".to_owned(),
             version: "web:1 → 2".to_owned(),
             waits_for: "starting".to_owned(),
+            has_reason: false,
             has_failed: false,
         };
         Progress {

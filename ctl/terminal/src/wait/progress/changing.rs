@@ -24,6 +24,8 @@ pub struct ChangingTask {
     pub version: String,
     /// The task's current step, or the event that it waits for.
     pub waits_for: String,
+    /// Whether `waits_for` is more than the name of a state.
+    pub has_reason: bool,
     pub has_failed: bool,
 }
 
@@ -54,6 +56,7 @@ pub(super) fn with_rows(mut progress: Progress, tasks: &[TaskRow]) -> Progress {
             name: escape::line(&new.name()),
             node: escape::line(&transition(or_dash(&old.node), or_dash(&new.node))),
             version: escape::line(&short_digests(&version(old, new))),
+            has_reason: handover.is_some() || slot.has_reason(),
             waits_for: short_digests(&handover.unwrap_or_else(|| own_step(slot))),
             has_failed: matches!(slot.state, TaskState::Failed | TaskState::Rejected),
         })

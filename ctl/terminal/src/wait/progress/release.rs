@@ -18,7 +18,7 @@ use shoal_proto::object::update::RolloutState;
 use shoal_text::escape;
 use shoal_text::words::text_or_empty;
 
-use super::{Phase, Progress, ProgressState, TaskFailure, down_nodes, slot_status};
+use super::{Phase, Progress, ProgressState, TaskFailure, down_nodes, last_failed, slot_status};
 
 /// The state of a release in one poll.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +64,7 @@ pub(super) fn for_release(row: &ServiceRow, release: &Release, tasks: &[TaskRow]
         phase: Phase::Updated,
         slots: newest.values().map(|row| slot_status(row)).collect(),
         state,
+        failed: last_failed(tasks.iter().filter(|row| row.role == TaskRole::Preview)),
         down_nodes: down_nodes(tasks.iter()),
         release: row.release_status().map(|text| ReleaseStatus {
             state: release.clone(),
@@ -131,6 +132,7 @@ pub(super) fn failed_check(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFa
         task: check.task.id.to_string(),
         name: check.name(),
         message: escape::line(failure),
+        cause: failure.clone(),
         has_log: check.task.status.container.is_some(),
         could_not_start: false,
         is_recovered: true,

@@ -713,3 +713,25 @@ fn problem_holds_a_service_whose_tasks_run() {
         );
     }
 }
+
+#[test]
+fn failures_have_the_same_cause_unless_the_exit_code_or_the_words_differ() {
+    let cause = |id, exit_code, message: &str| {
+        let mut row = task(id, id as u64, NEW, DesiredState::Shutdown, TaskState::Failed);
+        (row.task.status.exit_code, row.task.status.message) = (Some(exit_code), message.to_owned());
+        super::last_failed(std::iter::once(&row)).unwrap().cause
+    };
+    let first = cause(1, 1, "no response in 12ms");
+    assert_eq!(first, cause(2, 1, "no response in 340ms"));
+    assert_ne!(first, cause(2, 137, "no response in 12ms"));
+    assert_ne!(first, cause(2, 1, "out of memory"));
+}
+
+#[test]
+fn rollback_notice_has_the_reason_only_without_a_failed_task() {
+    let row = service(1, Some((RolloutDirection::Rollback, RolloutState::Running)));
+    let notice = |tasks: &[TaskRow]| for_service(&row, tasks).decision.unwrap();
+    assert_eq!(notice(&[]), "web: rolling back, because 2 of 3 slots failed");
+    let failed = task(1, 1, OLD, DesiredState::Shutdown, TaskState::Failed);
+    assert_eq!(notice(&[failed]), "web: rolling back");
+}

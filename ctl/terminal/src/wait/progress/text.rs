@@ -6,23 +6,36 @@ use shoal_text::words::short_digests;
 
 use super::{Phase, Progress, ProgressState, SlotStatus};
 
+/// Drops the words with a digit, so that messages compare equal if they differ only in counters, times, ids or slots.
+pub(in crate::wait) fn without_numbers(text: &str) -> String {
+    let words = text.split(' ');
+    Vec::from_iter(words.filter(|word| !word.contains(|c: char| c.is_ascii_digit()))).join(" ")
+}
+
 impl SlotStatus {
-    /// Formats the state and the note as one line.
-    pub fn describe(&self) -> String {
-        let note = escape::line(&self.note);
-        let state = if self.is_stopping {
+    fn state_label(&self) -> String {
+        if self.is_stopping {
             "stopping".to_owned()
         } else if self.is_stranded {
             "unknown".to_owned()
         } else {
             self.state.to_string()
-        };
-        if note.is_empty() || note == state {
-            state
+        }
+    }
+
+    /// Returns whether the note adds something to the state.
+    pub(super) fn has_reason(&self) -> bool {
+        !self.note.is_empty() && self.note != self.state_label()
+    }
+
+    /// Formats the state and the note as one line.
+    pub fn describe(&self) -> String {
+        if !self.has_reason() {
+            self.state_label()
         } else if self.is_live {
-            note
+            escape::line(&self.note)
         } else {
-            format!("{state}: {note}")
+            format!("{}: {}", self.state_label(), escape::line(&self.note))
         }
     }
 }
