@@ -4,6 +4,7 @@
 //! current state. The tasks that reach their resource limits come last, because they must be measured.
 
 mod limits;
+mod repeats;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -18,6 +19,7 @@ use shoal_terminal::render::table;
 use shoal_text::escape;
 
 use self::limits::LimitReport;
+use self::repeats::PrintedReasons;
 use super::warn;
 
 /// Text that `--help` prints after the options.
@@ -78,12 +80,13 @@ fn render_limits(findings: &[String]) -> String {
 
 fn render_text(explanation: &Explanation) -> String {
     let Explanation { kind, name, .. } = explanation;
-    let mut out = format!("{kind} {name}: {}\n", escape::line(&explanation.summary));
+    let mut printed = PrintedReasons::default();
+    let mut out = format!("{kind} {name}: {}\n", printed.shorten(&explanation.summary));
     for fact in &explanation.facts {
-        out.push_str(&format!("  {}\n", escape::line(fact)));
+        out.push_str(&format!("  {}\n", printed.shorten_detail(fact)));
     }
     if !explanation.issues.is_empty() {
-        out.push_str(&format!("\n{}", issues_table(&explanation.issues)));
+        out.push_str(&format!("\n{}", issues_table(&explanation.issues, &mut printed)));
     }
     if !explanation.filter_results.is_empty() {
         out.push_str(&format!("\n{}", node_results_table(&explanation.filter_results)));
@@ -102,14 +105,18 @@ fn render_text(explanation: &Explanation) -> String {
         out.push_str("\nHistory:\n");
     }
     for CausalLink { at, description } in &explanation.causes {
-        let (time, description) = (inspect::time(*at), escape::line(description));
+        let (time, description) = (inspect::time(*at), printed.shorten_detail(description));
         out.push_str(&format!("  {time}  {description}\n"));
     }
     out
 }
 
-fn issues_table(issues: &[Issue]) -> String {
-    table::render(&["TASK", "NODE", "STATE", "REASON"], issue_rows(issues))
+fn issues_table(issues: &[Issue], printed: &mut PrintedReasons) -> String {
+    let mut rows = issue_rows(issues);
+    for [.., reason] in &mut rows {
+        *reason = printed.shorten(reason);
+    }
+    table::render(&["TASK", "NODE", "STATE", "REASON"], rows)
 }
 
 /// Renders the per-node scheduling results. Each obstacle gets its own row, so that a second one is not
@@ -180,7 +187,7 @@ mod tests {
     use shoal_client::api::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult};
     use shoal_proto::time::Timestamp;
 
-    use super::{issues_table, render_text, to_json};
+    use super::{PrintedReasons, issues_table, render_text, to_json};
 
     fn explanation() -> Explanation {
         let node = |name: &str, obstacles: &[&str]| NodeFilterResult {
@@ -232,12 +239,55 @@ mod tests {
     fn many_tasks_with_the_same_issue_share_a_row() {
         let issue = |slot| Issue {
             name: format!("web.{slot}"),
-            status: if slot < 99 { "pending" } else { "failed" }.to_owned(),
+            status: if slot % 50 == 0 { "failed" } else { "pending" }.to_owned(),
             ..Issue::default()
         };
-        let table = issues_table(&Vec::from_iter((1..=100).map(issue)));
+        let table = issues_table(
+            &Vec::from_iter((1..=100).map(issue)),
+            &mut PrintedReasons::default(),
+        );
         let tasks: Vec<_> = table.lines().filter_map(|line| line.split("  ").next()).collect();
-        assert_eq!(tasks, ["TASK", "web.1 and 97 more", "web.99", "web.100"]);
+        assert_eq!(tasks, ["TASK", "web.1 and 97 more", "web.50, web.100"]);
+    }
+
+    #[test]
+    fn reason_is_printed_once() {
+        let reason = "task ended with exit code 1";
+        let issue = |slot: u64| Issue {
+            name: format!("web.{slot}"),
+            node: format!("h{slot}"),
+            status: "ready".to_owned(),
+            reason: reason.to_owned(),
+            ..Issue::default()
+        };
+        let explanation = Explanation {
+            kind: "service".to_owned(),
+            name: "web".to_owned(),
+            summary: "0 of 2 tasks running".to_owned(),
+            facts: vec![
+                format!("web has been down for 9 s: crashed 3 times ({reason})"),
+                format!("the update is paused: 2 of 2 slots failed: {reason}"),
+            ],
+            issues: vec![issue(1), issue(2)],
+            causes: vec![CausalLink {
+                at: Timestamp::from_ms(1_000),
+                description: format!("update paused: 2 of 2 slots failed: {reason}"),
+            }],
+            ..Explanation::default()
+        };
+        let expected = [
+            "service web: 0 of 2 tasks running",
+            "  web has been down for 9 s: crashed 3 times (task ended with exit code 1)",
+            "  the update is paused: 2 of 2 slots failed: as above",
+            "",
+            "TASK           NODE     STATE   REASON",
+            "web.1, web.2   h1, h2   ready   as above",
+            "",
+            "History:",
+            "  1970-01-01T00:00:01Z  update paused: as above",
+        ];
+        assert_eq!(Vec::from_iter(render_text(&explanation).lines()), expected);
+        assert_eq!(to_json(&explanation)["Issues"][1]["Reason"], reason);
     }
 
     #[test]

@@ -21,8 +21,9 @@ use crate::orchestrator::context::{ServiceContext, TaskNodeState};
 use crate::orchestrator::slot::{self, SlotTasks};
 use crate::orchestrator::{listen, restart};
 use crate::scheduler::{filter, needs_node};
+use crate::state::State;
 use crate::state::predicates::is_starting;
-use crate::status::ServiceStatus;
+use crate::status::{ServiceStatus, StatusEvaluator};
 use crate::text;
 
 impl ExplainContext<'_> {
@@ -94,6 +95,29 @@ impl ExplainContext<'_> {
             .extend(rollback_fix(service, state, late_failure.is_some()));
         explanation.fixes.extend(min_available_fix(self, service));
         Some(explanation)
+    }
+}
+
+impl Explanation {
+    /// Suggests reading the log if the service's program has failed, and no other fix was found. Call it last.
+    pub fn add_log_fix(&mut self, state: &State, status: &StatusEvaluator<'_>, service: &Arc<Service>) {
+        let reason = service
+            .rollout
+            .as_ref()
+            .and_then(|rollout| rollout.reason.as_ref());
+        let has_failed = reason.is_some_and(Reason::is_rollout_failure)
+            || status.service(service).health.crashing > 0
+            || (self.issues.iter()).any(|issue| matches!(issue.status.as_str(), "failed" | "empty"));
+        let has_log = state
+            .tasks_of_service(service.id)
+            .any(|task| task.status.state == TaskState::Failed && task.status.exit_code.is_some());
+        if self.fixes.is_empty() && has_failed && has_log && service.removed_at.is_none() {
+            self.fixes.push(Fix {
+                changes: Vec::new(),
+                description: "find the program's error in its log, and deploy a corrected version".to_owned(),
+                commands: vec![format!("shoal service logs {}", service.name)],
+            });
+        }
     }
 }
 
@@ -288,8 +312,7 @@ fn slot_issue(
     let is_running = main.status.state == TaskState::Running && ctx.status().unknown_task(main).is_none();
     if slot.next.is_some() {
         let wait = main.plan.pending.as_deref().filter(|_| is_running);
-        let reason = wait.map_or(issue.reason, |wait| ctx.reason(wait));
-        issue.reason = format!("it replaces task {}; {reason}", text::short_id(main.id));
+        issue.reason = wait.map_or(issue.reason, |wait| ctx.reason(wait));
     } else if is_running && main.plan.pending.is_none() {
         let revision = ctx.revision_number(main.plan.revision);
         issue.reason = match (service_ctx.is_up_to_date(main), service_ctx.task_node_state(main)) {

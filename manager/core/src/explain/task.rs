@@ -128,8 +128,8 @@ fn hold_reason(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
     }
     let (old, _) = task.plan.replaces().filter(|_| task.plan.node.is_some())?;
     let old = ctx.state.task(old).filter(|old| is_unfinished(old))?;
-    let (id, state) = (text::short_id(old.id), state_label(ctx, old));
-    Some(format!("waiting for the task that it replaces ({id}, {state})"))
+    let state = state_label(ctx, old);
+    Some(format!("waiting for the task that it replaces, which is {state}"))
 }
 
 /// Describes the crash loop that delays a task: the number of crashes and the time until the next start.
@@ -194,8 +194,7 @@ fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
     let mut facts = Vec::new();
     let mut tasks = ctx.state.tasks_of_slot(task.plan.service, task.plan.slot);
     if let Some(next) = tasks.find(|other| other.plan.replaces().is_some_and(|(old, _)| old == task.id)) {
-        let (id, status) = (text::short_id(next.id), status_line(ctx, next));
-        facts.push(format!("its replacement is task {id}, {status}"));
+        facts.push(format!("its replacement is {}", status_line(ctx, next)));
     }
     let is_current = is_unfinished(task) && ctx.status().unknown_task(task).is_none();
     if task.status.healthy == Some(false) && is_current {

@@ -1,10 +1,10 @@
 //! Reconstructs the timeline that led to the current state: deployments, revisions, lost nodes and task
 //! replacements. It uses only stored objects, so pruned history is omitted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_proto::id::{NodeId, RevisionId, TaskId};
+use shoal_proto::id::{RevisionId, TaskId};
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::reason::Reason;
@@ -68,12 +68,28 @@ pub(super) fn for_service(ctx: &ExplainContext<'_>, service: &Service) -> Vec<Ti
     if let Some(origin) = text::cause(ctx.state, &meta.cause).filter(|_| meta.cause.actor != Actor::Leader) {
         entries.push(entry(meta.updated_at, format!("last change: {origin}")));
     }
+    entries.extend(replacement_entries(ctx, service));
+    sort_and_truncate(entries)
+}
+
+/// Returns one entry for each reason for which current tasks were created, at the time of the latest.
+fn replacement_entries(ctx: &ExplainContext<'_>, service: &Service) -> Vec<TimelineEntry> {
+    let mut entries = Vec::new();
+    let mut by_reason: BTreeMap<String, (Timestamp, Vec<TaskId>)> = BTreeMap::new();
     for task in ctx.state.tasks_of_service(service.id) {
-        if task.plan.desired.wants_to_run() && task.plan.replaces.is_some() {
-            entries.extend(task_entries(ctx, task));
+        if let Some((_, reason)) = task.plan.replaces().filter(|_| task.plan.desired.wants_to_run()) {
+            entries.extend(node_lost(ctx, reason));
+            let (latest, tasks) = by_reason.entry(ctx.reason(reason)).or_default();
+            *latest = task.meta.created_at.max(*latest);
+            tasks.push(task.id);
         }
     }
-    sort_and_truncate(entries)
+    for (reason, (latest, tasks)) in by_reason {
+        let noun = if tasks.len() == 1 { "task" } else { "tasks" };
+        let names = ctx.task_names(&tasks);
+        entries.push(entry(latest, format!("new {noun} for {names}: {reason}")));
+    }
+    entries
 }
 
 /// Returns a node's timeline: when it joined, the last change to its settings, and when it stopped being
@@ -104,11 +120,7 @@ fn sort_and_truncate(mut entries: Vec<TimelineEntry>) -> Vec<TimelineEntry> {
 /// Returns the entries for the creation of a task, and for the loss of a node if that caused it.
 fn task_entries(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntry> {
     let mut entries = Vec::new();
-    let mut text = format!(
-        "task {} created for {}",
-        text::short_id(task.id),
-        ctx.task_name(task)
-    );
+    let mut text = format!("task created for {}", ctx.task_name(task));
     text.extend(task.plan.node.map(|node| match ctx.state.node(node) {
         Some(node) => format!(" on {}", node.name()),
         None => " on a removed node".to_owned(),
@@ -116,19 +128,20 @@ fn task_entries(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntry> {
     if let Some(revision) = ctx.state.revision(task.plan.revision) {
         text += &format!(", service revision {}", revision.number);
     }
-    if let Some((old, reason)) = task.plan.replaces() {
-        text += &format!(", replacing {}: {}", text::short_id(old), ctx.reason(reason));
-        if let Reason::NodeDown(node) = reason {
-            entries.extend(node_lost(ctx, *node));
-        }
+    if let Some((_, reason)) = task.plan.replaces() {
+        text += &format!(", replacing the last one: {}", ctx.reason(reason));
+        entries.extend(node_lost(ctx, reason));
     }
     entries.push(entry(task.meta.created_at, text));
     entries
 }
 
-/// Returns an entry for the loss of a node, if the node is still down.
-fn node_lost(ctx: &ExplainContext<'_>, id: NodeId) -> Option<TimelineEntry> {
-    let node = ctx.state.node(id).filter(|node| is_lost(node))?;
+/// Returns an entry for the loss of a node, if that caused a replacement and the node is still down.
+fn node_lost(ctx: &ExplainContext<'_>, replaced_for: &Reason) -> Option<TimelineEntry> {
+    let Reason::NodeDown(id) = replaced_for else {
+        return None;
+    };
+    let node = ctx.state.node(*id).filter(|node| is_lost(node))?;
     let (name, status) = (node.name(), &node.status);
     let reason = text::because(ctx.state, status.reason.as_ref());
     Some(entry(

@@ -1,13 +1,14 @@
 //! Handles `GetExplanation` (`shoal why`): resolves the reference, gets the explanation from
 //! `shoal_core::explain`, and adds facts that only this manager holds in memory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_core::explain::resource::{ResourceKind, Shortfall};
 use shoal_core::explain::{
     ExplainContext, Explanation, Fix, Issue, LISTED_MAX, NodeFilterResult, TimelineEntry,
 };
+use shoal_core::short_list;
 use shoal_core::state::{State, fold_name};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::node::Node;
@@ -18,8 +19,11 @@ use super::{node, task};
 use crate::api::read::ReadView;
 use crate::api::write::split_request;
 use crate::api::{Api, refs};
-use crate::names::with_names;
+use crate::names::{task_name, with_names};
 use crate::rpc::{RpcResult, error};
+
+/// Maximum number of task names in one fact.
+const TASK_NAMES_MAX: usize = 5;
 
 /// The object to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +71,9 @@ pub(super) async fn explain(
             &fold_name(&request.r#ref),
             caller.restricted().is_none(),
         );
+        if let Some(service) = view.state.service(id) {
+            explanation.add_log_fix(&view.state, &view.status(), service);
+        }
     }
     explanation.facts.extend(unreplicated_facts(api, &view, target));
     Ok(view.respond(explanation_to_wire(&view, target, explanation)))
@@ -220,11 +227,18 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
             let active = tasks.filter(|task| !task.status.state.is_terminal());
             let active: BTreeSet<TaskId> = active.map(|task| task.id).collect();
             let progress = task::reported_progress(api, active.into_iter().rev().take(LISTED_MAX));
-
-            progress
-                .iter()
-                .map(|(id, report)| {
-                    with_names(&view.state, &format!("the agent of task {id} reports: {report}"))
+            let mut by_report: BTreeMap<String, Vec<String>> = BTreeMap::new();
+            for (id, report) in progress {
+                let name = view.state.task(id).map(|task| task_name(&view.state, task));
+                by_report
+                    .entry(with_names(&view.state, &report))
+                    .or_default()
+                    .extend(name);
+            }
+            by_report
+                .into_iter()
+                .map(|(report, names)| {
+                    format!("reported for {}: {report}", short_list(names, TASK_NAMES_MAX))
                 })
                 .collect()
         }

@@ -79,8 +79,10 @@ fn timeline_shows_revision_node_loss_and_replacement() {
         "{timeline:?}"
     );
     has(2, "node n1 was marked down");
-    has(3, "created for web.1 on n2, service revision 1, replacing ");
-    has(3, ": node n1 is down");
+    assert_eq!(
+        timeline[3],
+        "task created for web.1 on n2, service revision 1, replacing the last one: node n1 is down"
+    );
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
         .explain_service(web)
         .unwrap();
@@ -375,4 +377,47 @@ fn starting_task_shows_that_the_last_one_exited_before_it_served() {
             .contains("the last try failed on node n1"),
         "{explanation:?}"
     );
+}
+
+#[test]
+fn service_names_tasks_that_failed_alike_together_and_points_to_their_log() {
+    let mut fixture = Fixture::new();
+    let (node, web) = (fixture.node(), fixture.service("web", 2));
+    let reason = Reason::TaskEnded {
+        exit_code: Some(3),
+        message: String::new(),
+    };
+    for slot in 1..=2 {
+        let failed = fixture.task_with(web, slot, Some(node), |task| {
+            task.plan.desired = DesiredState::Shutdown;
+            (task.status.state, task.status.exit_code) = (TaskState::Failed, Some(3));
+        });
+        fixture.task_with(web, slot, Some(node), |task| {
+            task.plan.replaces = Some(Box::new((failed, reason.clone())));
+            task.status.state = TaskState::Running;
+        });
+    }
+    let explain = |fixture: &Fixture| {
+        let ctx = ExplainContext::new(&fixture.state, fixture.now);
+        let mut explanation = ctx.explain_service(web.id).unwrap();
+        let service = fixture.state.service(web.id).unwrap();
+        explanation.add_log_fix(&fixture.state, &ctx.status(), service);
+        explanation
+    };
+    let recovered = explain(&fixture);
+    let timeline = format!("{:?}", recovered.causes);
+    assert!(
+        timeline.contains("new tasks for web.") && timeline.matches("exit code 3").count() == 1,
+        "{timeline}"
+    );
+    assert!(recovered.fixes.is_empty(), "{:?}", recovered.fixes);
+
+    let revision = fixture.revision(web.id, 2, TaskTemplate::default());
+    fixture.begin_rollout(web.id, revision);
+    fixture.edit_service(web.id, |service| {
+        let rollout = service.rollout.as_mut().unwrap();
+        rollout.direction = RolloutDirection::Rollback;
+        rollout.reason = Some(Reason::ReleaseFailed("exit code 3".to_owned()));
+    });
+    assert_eq!(commands(&explain(&fixture)), ["shoal service logs web"]);
 }

@@ -473,16 +473,7 @@ impl Scenario {
         let ctx = ExplainContext::new(&self.world.state, self.world.now);
         let explanation = ctx.explain_service(self.service_id(name)).expect("a service");
         for issue in explanation.issues {
-            // Task ids depend on the leader's seed.
-            let reasons = issue
-                .reason
-                .split("; ")
-                .filter(|part| !part.starts_with("it replaces task"));
-            self.world.log.push(format!(
-                "{}: {}",
-                issue.status,
-                reasons.collect::<Vec<_>>().join("; ")
-            ));
+            self.world.log.push(format!("{}: {}", issue.status, issue.reason));
         }
     }
 
