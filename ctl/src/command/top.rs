@@ -260,6 +260,7 @@ mod tests {
             task: format!("t{number}"),
             name: format!("web.{number}"),
             node: "h1".to_owned(),
+            limit_nano_cpus: 0,
             usage: Usage {
                 at_ns: at_s * 1_000_000_000,
                 cpu_ns: cpu_ms * 1_000_000,

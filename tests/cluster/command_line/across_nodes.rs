@@ -40,15 +40,20 @@ fn top_and_why_show_throttling_and_oom_kills(cluster: &Cluster) -> Result<()> {
         "service create --name starved --no-resolve-image --constraint node.hostname==h2 --stop-signal KILL \
          --limit-cpu 0.1 --limit-memory 32M shoal/idle:1 sh -c 'tail /dev/zero; while :; do :; done'",
     )?;
+    cluster.ok(
+        "service create --name unlimited --no-resolve-image --constraint node.hostname==h2 --update-monitor 0s \
+         shoal/idle:1",
+    )?;
     let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
     for command in [
         "shoal top starved --format '{{.OOMKills}} {{.ThrottledPercent}}' | grep '^1 [1-9]'",
-        "shoal why starved | grep 'starved.1 on h2: throttled by its CPU limit'",
+        "shoal why starved | grep 'starved.1 on h2: throttled by its CPU limit of 0.1 in'",
         "shoal why h2 | grep 'starved.1 on h2: the kernel killed 1 of its processes'",
     ] {
         manager.wait_sh("the reached limits", TIMEOUT, command)?;
     }
     worker.sh("pkill -STOP -x shoal-agent")?;
+    let unmeasured = cluster.shoal("why unlimited");
     let explained = expect_output(
         cluster,
         "shoal why starved",
@@ -57,8 +62,9 @@ fn top_and_why_show_throttling_and_oom_kills(cluster: &Cluster) -> Result<()> {
     );
     worker.sh("pkill -CONT -x shoal-agent")?;
     explained?;
+    assert_eq!(unmeasured?.stderr, "", "a service without limits is not measured");
     cluster.wait_ready(2)?;
-    cluster.ok("service rm starved").map(drop)
+    cluster.ok("service rm starved unlimited").map(drop)
 }
 
 /// A stack with a volume. The test places it on host 2 and manages it from host 1.

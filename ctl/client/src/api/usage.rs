@@ -26,6 +26,8 @@ pub struct TaskUsage {
     pub name: String,
     /// The node's name.
     pub node: String,
+    /// The CPU limit in billionths of a core. Zero if there is none, or the manager does not report it.
+    pub limit_nano_cpus: u64,
     /// The measured values.
     pub usage: Usage,
 }
@@ -66,5 +68,6 @@ fn task_usage(task: wire::MeasuredTask) -> TaskUsage {
         task: usage.task_id,
         name: task.name,
         node: task.node_name,
+        limit_nano_cpus: task.limit_nano_cpus,
     }
 }

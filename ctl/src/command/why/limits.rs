@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use shoal_client::api::usage::{TaskUsage, UsageSnapshot};
 use shoal_client::api::why::Explanation;
-use shoal_client::api::{ClusterClient, Freshness, NotFound};
+use shoal_client::api::{ClusterClient, Freshness, NotFound, ServiceDetail};
+use shoal_proto::object::update::RolloutState;
 use shoal_proto::usage::CpuThrottling;
 use shoal_text::values::format_bytes;
 use shoal_text::words::natural_cmp;
@@ -30,10 +31,16 @@ pub(super) struct LimitReport {
     pub(super) warnings: Vec<String>,
 }
 
-/// Measures the tasks of the explained object.
+/// Measures the tasks of the explained object, unless it is a service without limits.
 pub(super) async fn check(cluster: &ClusterClient, subject: &Explanation) -> LimitReport {
     let mut cluster = cluster.single_attempt(Freshness::Linearizable);
     let (targets, deadline) = ([subject.id.clone()], Instant::now() + TIMEOUT);
+    if subject.kind == "service"
+        && let Ok(Ok(service)) = timeout_at(deadline, cluster.service(&subject.id)).await
+        && !may_reach_limits(&service)
+    {
+        return LimitReport::default();
+    }
     let unmeasured = |reason: String| LimitReport {
         findings: Vec::new(),
         warnings: vec![format!("CPU throttling and OOM kills are unknown: {reason}")],
@@ -66,6 +73,15 @@ pub(super) async fn check(cluster: &ClusterClient, subject: &Explanation) -> Lim
         findings: findings(&first.tasks, &second.tasks),
         warnings: first.missing,
     }
+}
+
+/// Returns whether a task of the service may have a CPU or memory limit. During a rollout, tasks may be of any revision.
+fn may_reach_limits(service: &ServiceDetail) -> bool {
+    let limits = service.revision.template.resources.limits;
+    let rollout = service.row.service.rollout.as_ref();
+    limits.nano_cpus > 0
+        || limits.memory_bytes > 0
+        || rollout.is_some_and(|it| it.state != RolloutState::Completed)
 }
 
 /// Lists the OOM kills and then the throttled tasks. `second` may lack any task.
@@ -111,9 +127,13 @@ fn describe_throttling(task: &TaskUsage, later: Option<CpuThrottling>) -> Option
     let current = current
         .map(|percent| format!(", and {percent:.0}% now"))
         .unwrap_or_default();
+    let limit = match task.limit_nano_cpus {
+        0 => String::new(),
+        nano_cpus => format!(" of {}", nano_cpus as f64 / 1e9),
+    };
     let (name, node) = (&task.name, &task.node);
     Some(format!(
-        "{name} on {node}: throttled by its CPU limit in {overall:.0}% of its busy time since it started{current}"
+        "{name} on {node}: throttled by its CPU limit{limit} in {overall:.0}% of its busy time since it started{current}"
     ))
 }
 
@@ -129,6 +149,7 @@ mod tests {
             task: format!("t{slot}"),
             name: format!("web.{slot}"),
             node: "h1".to_owned(),
+            limit_nano_cpus: if slot == 1 { 500_000_000 } else { 0 },
             usage: Usage {
                 memory_limit_bytes: 64 << 20,
                 throttling: Some(CpuThrottling {
@@ -153,7 +174,7 @@ mod tests {
         let second = [task(1, 1_000, 10, 0), task(2, 1_000, 6, 0), task(4, 0, 0, 2)];
         let expected = [
             "web.4 on h1: the kernel killed 2 of its processes for lack of memory; the task may use 64MiB",
-            "web.1 on h1: throttled by its CPU limit in 1% of its busy time since it started, and 100% now",
+            "web.1 on h1: throttled by its CPU limit of 0.5 in 1% of its busy time since it started, and 100% now",
             "web.3 on h1: throttled by its CPU limit in 50% of its busy time since it started",
         ];
         assert_eq!(findings(&first, &second), expected);

@@ -19,6 +19,7 @@ fn measure(
             task: format!("task on {node}"),
             name: format!("web.{node}.example"),
             node: node.to_owned(),
+            limit_nano_cpus: 0,
             usage: Usage {
                 at_ns: at_s * 1_000_000_000,
                 cpu_ns: cpu_s * 1_000_000_000,

@@ -138,7 +138,7 @@ fn select_tasks(api: &Api, state: &State, refs: &[String]) -> Result<Vec<Arc<Tas
     Ok(tasks)
 }
 
-/// Keeps the usage entries of the requested tasks, and adds task and node names to them.
+/// Keeps the usage entries of the requested tasks, and adds the names and the CPU limit to them.
 fn measured_rows(
     state: &State,
     tasks: &BTreeMap<TaskId, Arc<Task>>,
@@ -151,6 +151,9 @@ fn measured_rows(
             name: task_name(state, task),
             node_name: node.map(|node| node.name().into_owned()).unwrap_or_default(),
             usage: Some(usage),
+            limit_nano_cpus: state
+                .template_of(task)
+                .map_or(0, |template| template.resources.limits.nano_cpus),
         })
     };
     usage.into_iter().filter_map(to_row).collect()
