@@ -146,7 +146,7 @@ fn deploys_the_stack_as_specified(cluster: &Cluster) -> Result<()> {
 fn why_and_simulate_explain_placement(cluster: &Cluster) -> Result<()> {
     let unschedulable = "service create --detach --no-resolve-image --name gpu --constraint node.labels.gpu==yes shoal/idle:1";
     for (command, code, expected) in [
-        ("why job_web.1", SUCCESS, "deploy 1 of stack job"),
+        ("why job_web.1", SUCCESS, "revision 1 of stack job deployed"),
         ("simulate --drain h5", SUCCESS, "job_web."),
         ("simulate --kill h4 --kill h5 --kill h6", FAILURE, "job_web."),
         ("cluster status", SUCCESS, "job_db.1"),

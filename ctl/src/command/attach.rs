@@ -157,7 +157,7 @@ async fn check_nothing_is_left(cluster: &mut ClusterClient, name: &str) -> anyho
     } else if let Some(revision) = stack.revisions.iter().find(is_crashing) {
         let failure = outcome::failure_with_advice(cluster, revision, &rows).await;
         format!(
-            "revision {} failed after it had converged: {failure}",
+            "stack revision {} failed after it had converged: {failure}",
             revision.number
         )
     } else {

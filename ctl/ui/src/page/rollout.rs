@@ -68,7 +68,7 @@ impl RolloutSection {
             let sample = tasks()
                 .find(|row| row.task.plan.revision == revision)
                 .or(running.first().copied());
-            let number = text_or_empty(sample.map(|row| format!("revision {}, ", row.revision)));
+            let number = text_or_empty(sample.map(|row| format!("service revision {}, ", row.revision)));
             RolloutVersion {
                 label,
                 traffic_percent,

@@ -169,7 +169,8 @@ fn revision_entries(ctx: &ExplainContext<'_>, id: RevisionId) -> Vec<TimelineEnt
         .collect()
 }
 
-/// Returns an entry for the first stack deployment that used `revision`, such as `deploy 14 of stack shop by ann`.
+/// Returns an entry for the first stack deployment that used `revision`, such as `revision 14 of stack shop
+/// deployed by ann`.
 fn deployment_entry(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<TimelineEntry> {
     let stack = ctx.state.service(revision.service)?.stack?;
     let stack = ctx.state.stack(stack)?;
@@ -177,7 +178,7 @@ fn deployment_entry(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<Tim
         .revisions
         .iter()
         .find(|deployed| deployed.services.get(&revision.service) == Some(&revision.id))?;
-    let mut text = format!("deploy {} of stack {}", first.number, stack.name);
+    let mut text = format!("revision {} of stack {} deployed", first.number, stack.name);
     if !first.deployed_by.is_empty() {
         text += &format!(" by {}", first.deployed_by);
     }

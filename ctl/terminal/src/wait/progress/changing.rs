@@ -20,7 +20,7 @@ pub struct ChangingTask {
     pub name: String,
     /// `h1`, or `h1 → h2` if the old task has another node.
     pub node: String,
-    /// `nginx:1.28 → 1.29`, `revision 3 → 4` if the image's name stays, or only the image outside an update.
+    /// `nginx:1.28 → 1.29`, `service revision 3 → 4` if the image's name stays, or only the image outside an update.
     pub version: String,
     /// The task's current step, or the event that it waits for.
     pub waits_for: String,
@@ -113,7 +113,7 @@ fn version(old: &TaskRow, new: &TaskRow) -> String {
     let [from, to] = [old, new].map(|row| row.image.rsplit('/').next().unwrap_or_default());
     match (from.split_once(':'), to.split_once(':')) {
         _ if from == to && old.revision == new.revision => to.to_owned(),
-        _ if from == to => format!("revision {} → {}", old.revision, new.revision),
+        _ if from == to => format!("service revision {} → {}", old.revision, new.revision),
         (Some((old_name, _)), Some((name, tag))) if old_name == name && !name.contains('@') => {
             transition(from, tag)
         }

@@ -659,7 +659,7 @@ fn only_changing_tasks_get_a_row() {
         [[
             "web.2",
             "h1 → h2",
-            "revision 1 → 2",
+            "service revision 1 → 2",
             "waiting for the old task to stop"
         ]]
     );

@@ -336,7 +336,7 @@ impl Survey<'_> {
                 _ => "is rolled back",
             };
             let context = format!(
-                "revision {} {result} because of service {service}",
+                "stack revision {} {result} because of service {service}",
                 revision.number
             );
             let subject = subject(DEPLOY, &stack.name);

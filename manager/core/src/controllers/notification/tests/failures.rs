@@ -193,8 +193,8 @@ fn deploy_that_fails_later_is_named_with_the_way_back() {
     assert_eq!(watched.pass(600), ["deploy shop failed"]);
     assert_eq!(
         watched.outbox().queue[0].items[0].reason,
-        "revision 1 failed after it had converged, because of service shop_web: a task failed its health check; undo it \
-         with `shoal service rollback shop_web`"
+        "stack revision 1 failed after it had converged, because of service shop_web: a task failed its health check; \
+         undo it with `shoal service rollback shop_web`"
     );
 }
 
