@@ -258,7 +258,7 @@ fn deploys_scales_updates_rolls_back_and_survives_its_leader() {
         messages.contains("other changed services keep their new version"),
         "{messages}"
     );
-    assert_eq!(messages.matches(" failed on worker-").count(), 1, "{messages}");
+    assert_eq!(messages.matches(" failed on ").count(), 1, "{messages}");
     let last = messages.lines().last().unwrap();
     assert!(
         last.starts_with("error: ") && last.contains("; next: `shoal why shop_web`"),

@@ -150,6 +150,14 @@ fn print_manual_pause(snapshots: &[Progress], instructions: &BTreeSet<String>) {
     }
 }
 
+async fn report_last_failures(cluster: &mut ClusterClient, waiting: &WaitState, summary: &mut WaitSummary) {
+    let (failures, reported) = (waiting.failed_services().collect(), &mut summary.reported);
+    report(cluster, &waiting.display, reported, failures, &waiting.snapshots).await;
+    if summary.next_step.is_none() {
+        summary.next_step = next_step(waiting);
+    }
+}
+
 /// Returns the commands that explain the first failed service.
 fn next_step(waiting: &WaitState) -> Option<String> {
     let mut snapshots = waiting.snapshots.iter();
@@ -178,16 +186,7 @@ pub(super) async fn finish(
             | WaitOutcome::CannotStart(_)
             | WaitOutcome::Impaired(_)
     ) {
-        let failures = waiting.failed_services().collect();
-        report(
-            cluster,
-            &waiting.display,
-            &mut summary.reported,
-            failures,
-            &waiting.snapshots,
-        )
-        .await;
-        summary.next_step = summary.next_step.take().or_else(|| next_step(waiting));
+        report_last_failures(cluster, waiting, summary).await;
     }
     let unfinished = waiting.first_unfinished();
     let hint = unfinished.map_or(String::new(), |progress| {
