@@ -59,7 +59,7 @@ pub(super) async fn read(
     let (caller, request) = split_request(request)?;
     let options = request.options.unwrap_or_default();
     let state = api.state();
-    let reads_saved = request.r#ref.is_empty() && saved::is_wanted(options);
+    let wants_saved = request.r#ref.is_empty() && saved::is_wanted(options);
     let selection = LogSelection::from_request(&state, request)?;
     let services = selection.service_keys(&state);
     let objects: Vec<String> = services
@@ -75,11 +75,12 @@ pub(super) async fn read(
     let (out, lines) = ResponseQueue::new(BUFFERED_LINES_MAX, BUFFERED_BYTES_MAX, wire::LogLine::encoded_len);
     let reader = ServiceLogReader {
         api: api.clone(),
-        saved_services: if reads_saved {
+        saved_services: if wants_saved {
             selection.services.clone()
         } else {
             Vec::new()
         },
+        has_reported_omission: false,
         selection,
         options,
         merge: Merge::new(options.follow.then_some(BACKLOG_TIMEOUT)),
@@ -215,8 +216,10 @@ enum LogItem {
 struct ServiceLogReader {
     api: Api,
     selection: LogSelection,
-    /// The services whose saved logs are read. Empty after the first poll, so that they are read once.
+    /// The services whose saved logs are requested. Empty after the first poll, so that they are requested once.
     saved_services: Vec<ServiceId>,
+    /// Whether the client has been notified that the request leaves out saved logs.
+    has_reported_omission: bool,
     options: wire::LogOptions,
     merge: Merge<LogItem>,
     /// The open node streams, by id.
@@ -267,6 +270,9 @@ impl ServiceLogReader {
                 else => return Ok(()),
             };
             match item {
+                LogItem::Line(_, line) if line.of_removed_tasks && !self.options.includes_saved_logs() => {
+                    self.report_omission().await;
+                }
                 LogItem::Line(stream_id, line) => self.send_line(stream_id, line).await,
                 LogItem::End(stream_id, result) => {
                     let is_early = self
@@ -387,6 +393,13 @@ impl ServiceLogReader {
             ..wire::LogLine::default()
         };
         self.out.send(Ok(line)).await.ok();
+    }
+
+    /// Notifies the client that saved logs are left out, once for all the nodes that have some.
+    async fn report_omission(&mut self) {
+        if !std::mem::replace(&mut self.has_reported_omission, true) {
+            self.out.send(Ok(saved::omission_notice())).await.ok();
+        }
     }
 
     /// Handles the end of a node's stream. If the stream failed, notifies the client and, in follow mode,
@@ -523,6 +536,7 @@ mod tests {
             api,
             selection: LogSelection::default(),
             saved_services: Vec::new(),
+            has_reported_omission: false,
             options: wire::LogOptions::default(),
             merge: Merge::new(None),
             streams: BTreeMap::new(),

@@ -24,6 +24,7 @@ mod field;
 mod generic;
 mod health;
 mod ingress;
+mod log;
 mod mount;
 mod network;
 mod node;

@@ -15,7 +15,8 @@ use crate::log_archive::{LogArchive, SavedLog};
 const TAILED_LOGS_MAX: usize = 10;
 
 /// Returns the logs of the requested services' removed tasks, and notices for those that are missing. Leaves out
-/// the tasks that the request names, so that no log is read twice.
+/// the tasks that the request names, so that no log is read twice. If the options exclude saved logs, returns only a
+/// notice that some exist.
 pub(super) async fn of_services(archive: &LogArchive, params: &wire::ReadLogs) -> Vec<LineStream> {
     let services: BTreeSet<ServiceId> = params
         .service_ids
@@ -27,11 +28,15 @@ pub(super) async fn of_services(archive: &LogArchive, params: &wire::ReadLogs) -
     }
     let named: BTreeSet<TaskId> = params.task_ids.iter().filter_map(|id| id.parse().ok()).collect();
     let found = archive.find(move |service, task| services.contains(&service) && !named.contains(&task));
+    let options = params.options.unwrap_or_default();
+    if !options.includes_saved_logs() {
+        let has_logs = found.await.is_ok_and(|logs| logs.iter().any(|log| !log.is_lost));
+        return Vec::from_iter(has_logs.then(|| notice("the logs of removed tasks are omitted".to_owned())));
+    }
     let logs = match found.await {
         Ok(logs) => logs,
         Err(error) => return vec![notice(format!("cannot list the logs of removed tasks: {error}"))],
     };
-    let options = params.options.unwrap_or_default();
     let in_range = logs.into_iter().filter(|log| {
         log.saved_at.as_ms() >= options.since_ns / NS_PER_MS
             && (options.until_ns == 0 || earliest_ns(log) <= options.until_ns)

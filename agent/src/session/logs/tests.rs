@@ -230,12 +230,30 @@ async fn tail_reads_only_the_newest_saved_logs() {
     }
     let tail = wire::LogOptions {
         tail: Some(1),
+        since_ns: 1,
         ..wire::LogOptions::default()
     };
     let all = read_with_archive(archive, [Vec::new(), Vec::new()], tail).await;
     // The two notices come first.
     assert_eq!((all.len(), all[2].as_str()), (12, "stack_web.12"));
     assert!(all.concat().contains("2 removed tasks is omitted"), "{all:?}");
+}
+
+#[tokio::test]
+async fn tail_without_a_time_range_only_reports_that_saved_logs_exist() {
+    let dir = tempfile::tempdir().expect("directory");
+    let archive = LogArchive::new(dir.path().to_owned());
+    let tail = wire::LogOptions {
+        tail: Some(1),
+        ..wire::LogOptions::default()
+    };
+    // The request names task 3, so its log is not omitted.
+    save(&archive, 3, vec![chunk_at(3, "c")]).await;
+    let all = read_with_archive(archive.clone(), [Vec::new(), Vec::new()], tail).await;
+    assert_eq!(all, ["c"]);
+    save(&archive, 4, vec![chunk_at(4, "d")]).await;
+    let all = read_with_archive(archive, [Vec::new(), Vec::new()], tail).await;
+    assert_eq!(all, ["the logs of removed tasks are omitted", "c"]);
 }
 
 #[tokio::test]

@@ -2,6 +2,9 @@
 //!
 //! The managers do not record where those tasks ran, so the request goes to every node. A node with current tasks
 //! sends both kinds of log in one stream. The failure of any other node is only a notice.
+//!
+//! A request for only the newest lines reads no saved logs. The nodes then report whether they have any, and the client
+//! gets one notice. Such a request must stay fast, so it goes to the other nodes only if no node has a current task.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -31,9 +34,19 @@ const OPENING_MAX: usize = 64;
 const UNTRACKED: u64 = 0;
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// Returns whether a request reads saved logs. One for only the newest lines does not, and so stays fast.
+/// Returns whether a request reads saved logs, or is notified of them. One for no past lines misses none.
 pub(super) fn is_wanted(options: wire::LogOptions) -> bool {
-    options.since_ns > 0 || options.until_ns > 0 || (options.tail.is_none() && !options.follow)
+    options.includes_saved_logs() || options.tail != Some(0)
+}
+
+/// Returns the notice for a request that leaves out saved logs.
+pub(super) fn omission_notice() -> wire::LogLine {
+    let days = SAVED_LOG_AGE_MS / DAY_MS;
+    wire::LogLine {
+        missing: format!("the logs of removed tasks are omitted; to include them, add --since {days}d"),
+        of_removed_tasks: true,
+        ..wire::LogLine::default()
+    }
 }
 
 /// Returns the streams of the nodes outside `covered`, and notices for the logs that are out of reach.
@@ -43,6 +56,9 @@ pub(super) fn of_other_nodes(
     options: wire::LogOptions,
     covered: &BTreeSet<NodeId>,
 ) -> Vec<TimedStream<LogItem>> {
+    if !options.includes_saved_logs() && !covered.is_empty() {
+        return Vec::new();
+    }
     let state = api.state();
     let request = wire::ReadLogs {
         task_ids: Vec::new(),
@@ -65,6 +81,9 @@ pub(super) fn of_other_nodes(
         } else {
             down.push(node.name().into_owned());
         }
+    }
+    if !options.includes_saved_logs() {
+        return streams;
     }
     let unreachable = (!down.is_empty()).then(|| {
         format!(
@@ -99,6 +118,7 @@ fn node_stream(
     opening: Arc<Semaphore>,
 ) -> TimedStream<LogItem> {
     let name = node_name(&api.state(), node);
+    let reads_logs = request.options.unwrap_or_default().includes_saved_logs();
     let items = async move {
         let _permit = opening.acquire_owned().await;
         let open = Pipe::open(&api.dispatcher, node, bulk_down::Message::Logs(request));
@@ -107,7 +127,7 @@ fn node_stream(
         pipe_items(&api, node, opened.unwrap_or_else(|_| Err(late())), UNTRACKED)
     };
     let failure_to_notice = move |(time_ns, item): (u64, LogItem)| match item {
-        LogItem::End(_, Err(status)) => notice(format!(
+        LogItem::End(_, Err(status)) if reads_logs => notice(format!(
             "the logs of removed tasks on {name} may be incomplete: {}",
             status.message()
         )),

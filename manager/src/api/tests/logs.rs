@@ -7,6 +7,7 @@
 //! The tests run a real manager with fake agents. A `LogResponder` defines the lines that an agent returns,
 //! and whether it then ends the stream, keeps it open or disconnects.
 
+use shoal_proto::object::service::{SchedulingMode, ServiceSettings};
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as ManagerMessage;
 use shoal_proto::wire::bulk_up::Message as AgentMessage;
@@ -400,15 +401,57 @@ async fn reads_saved_logs_from_nodes_without_tasks() {
     );
     assert_eq!(collect_lines(lines).await, ["0 task, 1 saved", "1 task, 1 saved"]);
 
-    // Neither a tail nor the Docker API's request reads saved logs.
-    let tail = control
-        .read_service_logs(request(Some(5)))
-        .await
-        .unwrap()
-        .into_inner();
-    assert_eq!(collect_lines(tail).await, ["1 task, 0 saved"]);
+    // A tail goes only to the nodes with tasks, and neither --tail 0 nor the Docker API's request concerns saved logs.
+    for (tail, expected) in [(5, "1 task, 1 saved"), (0, "1 task, 0 saved")] {
+        let lines = control.read_service_logs(request(Some(tail))).await.unwrap();
+        assert_eq!(collect_lines(lines.into_inner()).await, [expected]);
+    }
     let docker = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
     assert_eq!(collect_lines(docker).await, ["1 task, 0 saved"]);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn tail_reports_omitted_saved_logs_once_and_only_if_some_exist() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let settings = ServiceSettings {
+        mode: SchedulingMode::Replicated { replicas: 0 },
+        ..ServiceSettings::default()
+    };
+    let spec = wire::ServiceSpec {
+        settings: Some((&settings).into()),
+        ..web_spec()
+    };
+    control.create_service(create_request(1, spec)).await.unwrap();
+    let mut read_tail = async || {
+        let request = wire::ReadServiceLogsRequest {
+            r#ref: String::new(),
+            refs: vec!["web".to_owned()],
+            options: Some(wire::LogOptions {
+                tail: Some(5),
+                ..wire::LogOptions::default()
+            }),
+        };
+        collect_lines(control.read_service_logs(request).await.unwrap().into_inner()).await
+    };
+
+    // One node has no saved logs, and the other cannot respond.
+    let agent = FakeAgent::join(&fixture, "host1").await;
+    tokio::spawn(run_logging_agent(agent, |_| (Vec::new(), AfterLines::End)));
+    drop(FakeAgent::join(&fixture, "host2").await);
+    assert_eq!(read_tail().await, Vec::<String>::new());
+
+    for name in ["host3", "host4"] {
+        let agent = FakeAgent::join(&fixture, name).await;
+        tokio::spawn(run_logging_agent(agent, |_| {
+            (timed_lines(&[(0, "")]), AfterLines::End)
+        }));
+    }
+    assert_eq!(
+        read_tail().await,
+        ["the logs of removed tasks are omitted; to include them, add --since 7d"]
+    );
     fixture.manager.stop().await;
 }
 
