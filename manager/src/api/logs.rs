@@ -60,7 +60,7 @@ pub(super) async fn read(
     let options = request.options.unwrap_or_default();
     let state = api.state();
     let wants_saved = request.r#ref.is_empty() && saved::is_wanted(options);
-    let selection = LogSelection::from_request(&state, request)?;
+    let selection = LogSelection::from_request(api, &state, request)?;
     let services = selection.service_keys(&state);
     let objects: Vec<String> = services
         .iter()
@@ -106,7 +106,7 @@ struct LogSelection {
 }
 
 impl LogSelection {
-    fn from_request(state: &State, request: wire::ReadServiceLogsRequest) -> Result<Self, Status> {
+    fn from_request(api: &Api, state: &State, request: wire::ReadServiceLogsRequest) -> Result<Self, Status> {
         let mut refs = request.refs;
         if !request.r#ref.is_empty() || refs.is_empty() {
             refs.push(request.r#ref);
@@ -122,6 +122,13 @@ impl LogSelection {
         for name in &refs {
             match service_or_task(state, name)? {
                 ServiceOrTask::Service(service) => selection.services.push(service.id),
+                // Between two restarts, the newest task of a slot such as `web.2` has no log yet.
+                ServiceOrTask::Task(task) if name.contains('.') && !is_readable(api, state, &task) => {
+                    let slot = state.tasks_of_slot(task.plan.service, task.plan.slot);
+                    let readable = slot.filter(|other| is_readable(api, state, other));
+                    selection.tasks.extend(readable.map(|other| other.id).max());
+                    selection.tasks.push(task.id);
+                }
                 ServiceOrTask::Task(task) => selection.tasks.push(task.id),
             }
         }

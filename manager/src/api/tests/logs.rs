@@ -305,6 +305,45 @@ async fn follow_waits_for_the_container() {
 }
 
 #[tokio::test]
+async fn slot_between_two_restarts_has_the_log_of_the_crashed_task() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
+    create_web(&mut control).await;
+    let crashed = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    agent.report(&crashed, wire::TaskState::Running).await;
+    wait_for_running_tasks(&mut control, 1).await;
+    agent.report(&crashed, wire::TaskState::Failed).await;
+    let waiting = loop {
+        let tasks = agent.next_assignments().await.tasks.into_iter();
+        if let Some(id) = tasks
+            .map(|assigned| assigned.task.unwrap().id)
+            .find(|id| *id != crashed)
+        {
+            break id;
+        }
+    };
+    // The second task gets no report, so it never starts.
+    tokio::spawn(send_heartbeats(agent.client.clone(), agent.welcome.clone()));
+    tokio::spawn(async move {
+        let responder: LogResponder = |request| (vec![(1, request.task_ids.concat())], AfterLines::End);
+        while let Ok(Some(down)) = agent.down.message().await {
+            if let Some(Message::OpenBulk(open)) = down.message {
+                tokio::spawn(serve_log_request(agent.client.clone(), open.bulk_id, responder));
+            }
+        }
+        // The session's sender must stay open until here.
+        drop(agent);
+    });
+
+    let of_slot = read_logs(&mut control, &["web.1"], wire::LogOptions::default()).await;
+    assert_eq!(collect_lines(of_slot).await, [crashed]);
+    let of_id = read_logs(&mut control, &[waiting.as_str()], wire::LogOptions::default()).await;
+    assert!(collect_lines(of_id).await[0].starts_with("no logs yet"));
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
 async fn follow_resumes_after_a_node_reconnects() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
