@@ -22,6 +22,7 @@ use shoal_text::escape;
 use shoal_text::time::TimeArg;
 
 use super::name::StackServices;
+use super::task_id;
 use crate::command::log_filter::LogFilter;
 use crate::command::warn;
 
@@ -90,7 +91,8 @@ pub(crate) async fn stack(session: &Session, args: StackLogsArgs) -> anyhow::Res
     print_logs(cluster, selected, args.flags).await
 }
 
-/// Resolves `requested` to the full names of a stack's services or tasks. An empty list selects all services.
+/// Resolves `requested` to the full names of a stack's services or tasks, and keeps the ids of its tasks. An empty list
+/// selects all services.
 pub(crate) async fn stack_services(
     cluster: &mut ClusterClient,
     stack: &str,
@@ -101,10 +103,17 @@ pub(crate) async fn stack_services(
     if requested.is_empty() {
         return Ok(services.names);
     }
-    requested
-        .iter()
-        .map(|reference| services.expand(reference))
-        .collect()
+    let mut selected = Vec::new();
+    for reference in requested {
+        match services.expand(reference) {
+            Ok(name) => selected.push(name),
+            Err(_) if task_id::is_in_stack(cluster, &stack, reference).await? => {
+                selected.push(reference.clone())
+            }
+            Err(error) => return Err(task_id::with_hint(error, reference)),
+        }
+    }
+    Ok(selected)
 }
 
 pub(crate) async fn print_logs(
@@ -123,12 +132,12 @@ pub(crate) async fn print_logs(
         while let Some(resume) = printer.print(&mut cluster, &requested, options).await? {
             options = resume;
         }
-        Ok(Exit::Success)
+        anyhow::Ok(Exit::Success)
     };
     // Only a followed log needs a timer to end at `--until`.
     let stop_at_ns = if flags.follow { until_ns } else { None };
     tokio::select! {
-        result = reading => result,
+        result = reading => result.map_err(|error| task_id::explain_not_found(error, &requested)),
         () = sleep_until(stop_at_ns, now_ms) => Ok(Exit::Success),
         // Ctrl-C is the normal way to stop following and leaves no operation running, so no message is
         // printed.

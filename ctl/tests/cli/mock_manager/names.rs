@@ -72,3 +72,38 @@ async fn every_quiet_restart_prints_only_the_full_name() {
         }
     }
 }
+
+#[tokio::test]
+async fn logs_of_an_unknown_task_id_give_the_command_for_saved_logs() {
+    let full_id = TaskId::new(Timestamp::from_ms(1_797_000_000_000), 1).to_string();
+    for (reference, hint) in [
+        (full_id.as_str(), Some("`shoal service logs --since 2026-12-1")),
+        ("k3f9x0q2m7ab", Some("`shoal service logs --since 7d SERVICE`")),
+        ("wbe", None),
+    ] {
+        let message = format!("service or task {reference:?} not found");
+        let outside = run(&format!("service logs {reference}"), move |method| match method {
+            "ReadServiceLogs" => Err(Status::not_found(message.clone())),
+            _ => Ok(Vec::new()),
+        })
+        .await;
+        let (_, inside) = run_in_shop("shop_api", &format!("logs {reference}")).await;
+        for output in [outside, inside] {
+            let text = assert_exit(&output, FAILURE, hint.unwrap_or(reference));
+            assert_eq!(text.contains("left the history"), hint.is_some(), "{text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn logs_of_a_stack_accept_the_id_of_its_task() {
+    let id = TaskId::new(Timestamp::ZERO, 1).to_string();
+    let (folder, child) = start(&format!("stack logs shop {id}"), |method| match method {
+        "GetStack" => Ok(stack(&[])),
+        "ListTasks" => Ok(tasks(TaskState::Running)),
+        _ => Ok(Vec::new()),
+    });
+    wait_for_exit(child).await;
+    let request: wire::ReadServiceLogsRequest = received(&folder, "ReadServiceLogs").unwrap();
+    assert_eq!(request.refs, [id]);
+}
