@@ -7,11 +7,11 @@ use shoal_client::exit::Exit;
 use shoal_client::inspect;
 use shoal_client::session::Session;
 use shoal_client::view::ListItem;
-use shoal_client::view::audit::{bound_ms, result_text};
+use shoal_client::view::audit::{parse_since_ms, parse_until_ms, result_text};
 use shoal_proto::object::audit::AuditRecord;
 use shoal_terminal::render::format::{ListFormat, ListFormatParser};
 use shoal_terminal::render::output::{PrintArgs, print_list};
-use shoal_text::time::{TimeArg, local_time, parse_time};
+use shoal_text::time::local_time;
 use shoal_text::words::or_dash;
 
 /// Help text shown after the options.
@@ -39,12 +39,12 @@ pub struct AuditArgs {
     /// Only calls from this IP address; socket:HOST for a manager's socket, tunnel:HOST for SSH
     #[arg(long, value_name = "ADDR")]
     source: Vec<String>,
-    /// Only calls since a relative time (2h, 7d) or a timestamp (2026-12-01T03:00)
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    since: Option<TimeArg>,
-    /// Only calls until this time, in the same format as --since
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    until: Option<TimeArg>,
+    /// Only calls since a relative time (2h, 7d), a date (2026-12-01) or a timestamp (2026-12-01T03:00)
+    #[arg(long, value_name = "TIME", value_parser = parse_since_ms)]
+    since: Option<u64>,
+    /// Only calls until this time, in the same format as --since; a date includes that whole day
+    #[arg(long, value_name = "TIME", value_parser = parse_until_ms)]
+    until: Option<u64>,
     /// Only the newest N matching records
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     tail: Option<u64>,
@@ -66,8 +66,8 @@ pub(crate) async fn run(session: &Session, args: AuditArgs) -> anyhow::Result<Ex
         .flat_map(|(key, values)| values.iter().map(move |value| format!("{key}={value}")));
     let query = AuditQuery {
         filters: filters.collect(),
-        since_ms: args.since.map_or(0, bound_ms),
-        until_ms: args.until.map_or(0, bound_ms),
+        since_ms: args.since.unwrap_or_default(),
+        until_ms: args.until.unwrap_or_default(),
         tail: args.tail.unwrap_or_default(),
         ..AuditQuery::default()
     };

@@ -41,7 +41,8 @@ pub struct EventsArgs {
     /// Show retained events since a relative time (2h) or a timestamp (2026-12-01T03:00)
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<TimeArg>,
-    /// Stop at this time, in the same format as --since; 0s prints past events and exits
+    /// Stop at this time, in the same format as --since; a date alone means 00:00 on that day, and 0s prints past
+    /// events and exits
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<TimeArg>,
     /// Resume after this index, taken from a line of --format json; warns if events were missed

@@ -12,7 +12,7 @@ pub(super) struct LogFilter {
     /// zone)
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub(super) since: Option<TimeArg>,
-    /// Show logs until this time, in the same format as --since
+    /// Show logs until this time, in the same format as --since; a date alone means 00:00 on that day
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub(super) until: Option<TimeArg>,
     /// Only show lines that match this regular expression; if repeated, any of them

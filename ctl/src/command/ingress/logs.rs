@@ -41,7 +41,7 @@ pub struct AccessLogArgs {
     /// Only requests since a relative time (10m) or a timestamp (2026-12-01T03:00)
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<TimeArg>,
-    /// Only requests until this time, in the same format as --since
+    /// Only requests until this time, in the same format as --since; a date alone means 00:00 on that day
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<TimeArg>,
     /// Show the newest N matching requests, at most 1000

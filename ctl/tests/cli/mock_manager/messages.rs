@@ -369,3 +369,17 @@ async fn logs_fail_if_a_stream_is_cut() {
     assert_prints(&output, "the logs are incomplete");
     assert_eq!(output.status.code(), Some(super::FAILURE));
 }
+
+#[tokio::test]
+async fn audit_until_a_date_includes_that_day() {
+    for (time, length_ms) in [("2026-12-01", 86_399_999), ("2026-12-01T10:30", 0)] {
+        let (folder, child) = start(
+            &format!("audit --since {time} --until {time}"),
+            |_| Ok(Vec::new()),
+        );
+        wait_for_exit(child).await;
+        let query: wire::ListAuditRecordsRequest =
+            super::backup::received(&folder, "ListAuditRecords").unwrap();
+        assert_eq!(query.until_ms - query.since_ms, length_ms, "{time}");
+    }
+}

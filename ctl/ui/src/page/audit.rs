@@ -2,7 +2,7 @@
 
 use askama::Template;
 use shoal_client::api::AuditQuery;
-use shoal_client::view::audit::{parse_bound_ms, result_text};
+use shoal_client::view::audit::{parse_since_ms, parse_until_ms, result_text};
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
 use shoal_proto::object::health::HealthState;
 
@@ -72,13 +72,10 @@ pub(super) fn audit_query(query: &PageQuery) -> anyhow::Result<AuditQuery> {
     let filters = ["operator", "action", "object", "result", "source"]
         .into_iter()
         .filter_map(|key| Some(format!("{key}={}", query.get(key)?)));
-    // Only a date is still valid with a time appended.
-    let last_ms =
-        |text: &str| parse_bound_ms(&format!("{text}T23:59:59.999")).or_else(|_| parse_bound_ms(text));
     Ok(AuditQuery {
         filters: filters.collect(),
-        since_ms: query.get("since").map_or(Ok(0), |text| parse_bound_ms(text))?,
-        until_ms: query.get("until").map_or(Ok(0), |text| last_ms(text))?,
+        since_ms: query.get("since").map_or(Ok(0), |text| parse_since_ms(text))?,
+        until_ms: query.get("until").map_or(Ok(0), |text| parse_until_ms(text))?,
         tail: ROWS_MAX as u64,
         ..AuditQuery::default()
     })
