@@ -5,6 +5,7 @@
 
 mod destination;
 pub mod failure;
+mod jump;
 mod prompt;
 mod sharing;
 mod tunnel;
@@ -15,6 +16,7 @@ use std::os::fd::OwnedFd;
 pub use destination::Destination;
 pub(crate) use destination::SCHEME;
 pub use failure::PromptNeeded;
+pub use jump::share_jump_host;
 pub use prompt::{PromptListener, PromptPhase, PromptTurn};
 pub use sharing::{MASTER_ONLY, SHARED_TIMEOUT, SshSettings, lend_connection};
 pub use tunnel::SshTunnel;

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, bail};
 use shoal_client::ssh::{
     Destination, MASTER_ONLY, PromptNeeded, PromptTurn, Prompts, SHARED_TIMEOUT, SshSettings, attach_stream,
-    failure, lend_connection,
+    failure, lend_connection, share_jump_host,
 };
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -95,7 +95,12 @@ impl RemoteShell {
         }
         let control = tempfile::tempdir().context("cannot create a temporary directory")?;
         let socket = control.path().join(SOCKET);
-        let options = [BE_MASTER, prompts.ssh_options()].concat();
+        let proxy = match prompts {
+            Prompts::Allowed => share_jump_host(&settings).await?,
+            Prompts::Never => Vec::new(),
+        };
+        let mut options = [BE_MASTER, prompts.ssh_options()].concat();
+        options.extend(proxy.iter().map(String::as_str));
         Self::start(destination, &settings, &socket, Some(control), &options).await
     }
 

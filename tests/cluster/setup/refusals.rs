@@ -214,20 +214,23 @@ fn passphrase_is_asked_once_for_a_jump_host_and_once_for_its_target(bed: &Bed) -
     );
     workstation.put("/root/.ssh/config", config)?;
     workstation.sh("ssh-keygen -q -p -P '' -N 'open sesame' -f .ssh/id_ed25519")?;
-    for (commands, code, expected) in [
+    for (commands, code, expected, prompts) in [
+        // The second login shares the first one's connection to the jump host, as each retry of a reboot does.
         (
-            "shoal cluster create --dry-run hidden",
+            "shoal cluster create --dry-run hidden; shoal cluster create --dry-run hidden",
             1,
             "hidden: it already belongs",
+            3,
         ),
         (
             "export SHOAL_HOST=ssh://hidden; shoal node ls && shoal service ls",
             0,
             "HOSTNAME",
+            2,
         ),
     ] {
         let typed = format!(
-            "rm -f screen; for n in 1 2; do \
+            "rm -f screen; for n in $(seq {prompts}); do \
              timeout 100 sh -c \"until [ \\$(cat screen | grep -c passphrase) = $n ]; do sleep 0.2; done; sleep 1\"; \
              echo 'open sesame'; done | script -qfec '{commands}' screen"
         );
@@ -235,7 +238,7 @@ fn passphrase_is_asked_once_for_a_jump_host_and_once_for_its_target(bed: &Bed) -
         assert_output(&output, code, &[expected]);
         assert_eq!(
             output.text().matches("passphrase").count(),
-            2,
+            prompts,
             "{}",
             output.text()
         );

@@ -10,6 +10,8 @@ use super::Destination;
 pub(crate) const FORWARDING_PROHIBITED: &str = "administratively prohibited";
 /// A master's response to a forwarding request that has failed for any reason. The master itself works.
 pub(super) const FORWARDING_REFUSED: &str = "Session open refused by peer";
+/// The words of `ssh` for the peer of a proxy command, whose name it lacks.
+const PROXY_PEER: &str = "UNKNOWN port";
 
 /// A failure of a login without prompts that might not occur with them.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +43,8 @@ pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
         anyhow!(
             "its sshd forbids port forwarding, which an ssh:// context needs: set `AllowTcpForwarding local` there"
         )
+    } else if stderr.contains(FORWARDING_REFUSED) && stderr.contains(PROXY_PEER) {
+        anyhow!("its jump host cannot connect to it; check that the host is up, and that `ssh {url}` logs in")
     } else if stderr.contains(FORWARDING_REFUSED) {
         // A shared connection does not report the reason.
         anyhow!(
@@ -53,8 +57,7 @@ pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
         PromptNeeded(format!("{line} Check the user, and that `ssh {url}` logs in")).into()
     } else {
         let cause = line_with("ssh: ").or_else(|| lines().next_back());
-        // `ssh` has no name for the peer of a proxy command.
-        let cause = cause.filter(|line| !line.contains("UNKNOWN port"));
+        let cause = cause.filter(|line| !line.contains(PROXY_PEER));
         let cause = cause.unwrap_or("the SSH connection was closed");
         anyhow!("{cause}; check that the host is up, and that `ssh {url}` logs in")
     }
@@ -91,6 +94,10 @@ mod tests {
             (
                 "ssh: connect to host a port 2222: No route to host\n",
                 "No route to host; check that the host is up",
+            ),
+            (
+                "Stdio forwarding request failed: Session open refused by peer\nConnection closed by UNKNOWN port 65535",
+                "its jump host cannot connect to it",
             ),
             ("", "the SSH connection was closed"),
             (

@@ -38,6 +38,8 @@ pub fn lend_connection(destination: &Destination, socket: PathBuf) {
 #[derive(Debug, Clone, Default)]
 pub struct SshSettings {
     has_jump_host: bool,
+    /// The host in `ProxyJump`, unless that names several.
+    pub(super) jump_host: Option<Destination>,
     /// `None` if the user shares connections already, or there is no private directory.
     socket: Option<PathBuf>,
     is_lent: bool,
@@ -46,6 +48,22 @@ pub struct SshSettings {
 impl SshSettings {
     /// Reads the settings with `ssh -G`. If that fails, the login reports why.
     pub async fn read(destination: &Destination) -> Self {
+        let own = Self::read_own(destination).await;
+        let lent = LENT
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&destination.url())
+            .cloned();
+        let lent = lent.filter(|socket| socket.exists());
+        Self {
+            is_lent: lent.is_some(),
+            socket: lent.or(own.socket),
+            ..own
+        }
+    }
+
+    /// Like [`Self::read`], but ignores a lent master.
+    pub(super) async fn read_own(destination: &Destination) -> Self {
         let Ok(output) = destination.command(&["-G"]).stdin(Stdio::null()).output().await else {
             return Self::default();
         };
@@ -56,24 +74,16 @@ impl SshSettings {
                     .is_some_and(|value| value.starts_with(' ') && value != " none")
             })
         };
-        let lent = LENT
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&destination.url())
-            .cloned();
-        let lent = lent.filter(|socket| socket.exists());
+        let jump_host = text.lines().find_map(|line| line.strip_prefix("proxyjump "));
         let name = data_encoding::HEXLOWER.encode(&Digest::of(&output.stdout).as_bytes()[..8]);
-        let own = || {
-            Some(
-                private_directory()
-                    .filter(|_| output.status.success() && !is_set("controlpath"))?
-                    .join(name),
-            )
-        };
+        let directory = private_directory().filter(|_| output.status.success() && !is_set("controlpath"));
         Self {
             has_jump_host: is_set("proxyjump") || is_set("proxycommand"),
-            is_lent: lent.is_some(),
-            socket: lent.or_else(own),
+            jump_host: jump_host
+                .filter(|_| is_set("proxyjump"))
+                .and_then(|host| host.parse().ok()),
+            socket: directory.map(|directory| directory.join(name)),
+            is_lent: false,
         }
     }
 

@@ -244,8 +244,8 @@ impl Visit<'_> {
         )
     }
 
-    /// Waits until the node's agent has reconnected, if the cluster can report that without this host. Each earlier
-    /// attempt to log in would fail only after the jump host's prompt.
+    /// Waits until the node's agent has reconnected, if the cluster can report that without this host. Behind a
+    /// `ProxyCommand` or several jump hosts, each earlier attempt to log in would fail only after a prompt.
     async fn wait_for_agent(
         &self,
         cluster: &mut ClusterClient,
