@@ -131,7 +131,7 @@ impl SelectionArgs {
         } else if names.len() > 1 {
             return Err(usage_error("-c describes one Compose project: give one name"));
         } else {
-            let loaded = files.load(names.first().cloned());
+            let loaded = files.load_for_move(names.first().cloned());
             if loaded.is_err() {
                 migrate::print_project_hints(engine, names.first().map(String::as_str)).await?;
             }

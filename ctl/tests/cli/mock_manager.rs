@@ -568,6 +568,20 @@ async fn stack_rm_volumes_requires_confirmation() {
 }
 
 #[tokio::test]
+async fn stack_config_looks_up_no_digest_for_a_build_without_an_image() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(
+        folder.path().join("compose.yaml"),
+        "name: shop\nservices: {web: {build: .}}",
+    )
+    .unwrap();
+    let (folder, child) = start_in(folder, "stack config --resolve-image-digests", |_| Ok(Vec::new()));
+    let output = wait_for_exit(child).await;
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    assert!(!folder.path().join("ResolveImage").exists());
+}
+
+#[tokio::test]
 async fn stack_config_resolves_image_digests() {
     for (option, prints_whole_file) in [("--lock-image-digests", false), ("--resolve-image-digests", true)] {
         let args = format!("stack config {option} -c named.yaml");

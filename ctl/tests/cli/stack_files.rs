@@ -105,6 +105,26 @@ fn config_output_round_trips() {
 }
 
 #[test]
+fn check_and_config_accept_a_build_without_the_flag() {
+    let text = "services: {web: {build: ./web}, api: {build: ./api, image: r.example/api}}\n";
+    let folder = folder(&[("compose.yaml", text)]);
+    let checked = run(shoal(folder.path(), &["check", "--strict", "st"]));
+    assert_eq!(
+        checked,
+        (
+            Some(0),
+            "st can be deployed: 2 services\n".to_owned(),
+            String::new()
+        )
+    );
+    let checked = run(shoal(folder.path(), &["check", "--format", "json", "st"]));
+    assert_eq!(checked, (Some(0), String::new(), String::new()));
+    let (code, printed, stderr) = run(shoal(folder.path(), &["config"]));
+    assert_eq!((code, stderr.as_str()), (Some(0), ""));
+    assert_eq!(printed.matches("build:").count(), 2, "{printed}");
+}
+
+#[test]
 fn compose_file_entries_are_merged_in_order() {
     let first = "services: {web: {image: nginx:1}}\n";
     let second = "services: {web: {image: nginx:2}}\n";

@@ -8,6 +8,7 @@ use shoal_client::exit::Exit;
 use shoal_client::registry_auth;
 use shoal_client::session::Session;
 use shoal_compose::LoadedStack;
+use shoal_compose::build::build_for;
 use shoal_compose::yaml::emit;
 use shoal_terminal::render::output::write_stdout;
 
@@ -46,7 +47,8 @@ pub(crate) async fn run(session: &Session, args: StackConfigArgs) -> anyhow::Res
     Ok(Exit::Success)
 }
 
-/// Returns the image reference of each service, pinned to a digest, by service name.
+/// Returns the image reference of each service, pinned to a digest, by service name. Leaves out the builds without
+/// `image:`, which no registry has.
 async fn pinned_images(session: &Session, loaded: &LoadedStack) -> anyhow::Result<BTreeMap<String, String>> {
     let mut cluster = session.cluster().await?;
     let mut digests: BTreeMap<LookupKey, String> = BTreeMap::new();
@@ -55,6 +57,10 @@ async fn pinned_images(session: &Session, loaded: &LoadedStack) -> anyhow::Resul
         let Some(image) = service.image.as_ref().map(|image| image.value.as_str()) else {
             continue;
         };
+        let build = build_for(&loaded.builds, &format!("{}_{name}", loaded.stack));
+        if build.is_some_and(|(_, build)| build.is_unnamed) {
+            continue;
+        }
         if !image.contains('@') && !digests.contains_key(&LookupKey::of(image)) {
             let credential = registry_auth::optional_for_image(image);
             let lookup = cluster.resolve_image(image, credential).await?;

@@ -149,24 +149,32 @@ impl ComposeFileArgs {
     /// Loads the files and prints their diagnostics to standard error.
     ///
     /// Fails if the files are invalid or standard input cannot be read.
-    pub(crate) fn load(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
-        let loaded = self.load_with(&self.load_options(stack)?)?;
+    pub(super) fn load(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
+        self.load_offline(&self.load_options(stack)?)
+    }
+
+    /// Like [`Self::load`], for a project whose containers already run. Without `--build`, every service needs `image:`.
+    pub(crate) fn load_for_move(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
+        let mut options = self.load_options(stack)?;
+        if !self.build {
+            options.images = ImageSource::Registry;
+        }
+        self.load_offline(&options)
+    }
+
+    fn load_offline(&self, options: &LoadOptions) -> anyhow::Result<LoadedStack> {
+        let loaded = self.load_with(options)?;
         for volume in &loaded.model.data_volumes {
             anstream::eprintln!("note: {}", escape::line(&super::data::describe(volume)));
         }
         Ok(loaded)
     }
 
-    /// Like [`Self::load`], but leaves the findings about local paths and about images that are not built to the caller,
-    /// who can compare them with the cluster.
+    /// Like [`Self::load`], but leaves the findings about local paths to the caller, who can compare them with the
+    /// cluster.
     pub(super) fn load_for_cluster(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
         self.load_with(&LoadOptions {
             defers_local_paths: true,
-            images: if self.build {
-                ImageSource::Built
-            } else {
-                ImageSource::Deployed
-            },
             ..self.load_options(stack)?
         })
     }
@@ -256,7 +264,7 @@ impl ComposeFileArgs {
             images: if self.build {
                 ImageSource::Built
             } else {
-                ImageSource::Registry
+                ImageSource::Deployed
             },
             external_includes: if self.include_outside {
                 ExternalIncludes::Allow
