@@ -7,19 +7,38 @@ use std::path::{Path, PathBuf};
 
 use super::DockerEngine;
 
-const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
+pub(super) const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
 
 /// Returns `None` if the container has exited, the host has no memory controller, or the agent cannot see the cgroup.
-pub(super) async fn count(engine: &DockerEngine, container: &str) -> Option<u64> {
+pub(super) async fn count(engine: &DockerEngine, mount: &Path, container: &str) -> Option<u64> {
+    if let Some(count) = default_counter_files(mount, container).find_map(read_count) {
+        return Some(count);
+    }
+    // With another `cgroup-parent`, only the container's process leads to its cgroup.
     let client = engine.client().ok()?;
     let inspected = client.inspect_container(container, None).await.ok()?;
     let (id, pid) = (inspected.id?, inspected.state?.pid?);
     let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    parse_count(&fs::read_to_string(counter_file(&cgroups, &id)?).ok()?)
+    read_count(counter_file(mount, &cgroups, &id)?)
+}
+
+/// Returns the files that may have the count if the Engine's systemd or cgroupfs driver uses its default parent.
+fn default_counter_files(mount: &Path, container: &str) -> impl Iterator<Item = PathBuf> {
+    let cgroups = [
+        format!("system.slice/docker-{container}.scope"),
+        format!("docker/{container}"),
+    ];
+    let files = cgroups.map(|cgroup| {
+        [
+            v2_file(mount, Path::new(&cgroup)),
+            v1_file(mount, Path::new(&cgroup)),
+        ]
+    });
+    files.into_iter().flatten()
 }
 
 /// Returns the file with the container's count, given the `/proc/PID/cgroup` of its main process.
-fn counter_file(cgroups: &str, container: &str) -> Option<PathBuf> {
+fn counter_file(mount: &Path, cgroups: &str, container: &str) -> Option<PathBuf> {
     let cgroup_of = |controller: &str| {
         let path = cgroups.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
@@ -35,12 +54,23 @@ fn counter_file(cgroups: &str, container: &str) -> Option<PathBuf> {
             .find(|cgroup| cgroup.file_name().is_some_and(is_container))
             .map(Path::to_owned)
     };
-    let mount = Path::new(CGROUP_MOUNT);
     // The line of cgroup v2 names no controller. A host with cgroup v1 may have that line too.
     match cgroup_of("memory") {
-        Some(v1) => Some(mount.join("memory").join(v1).join("memory.oom_control")),
-        None => cgroup_of("").map(|v2| mount.join(v2).join("memory.events")),
+        Some(v1) => Some(v1_file(mount, &v1)),
+        None => cgroup_of("").map(|v2| v2_file(mount, &v2)),
     }
+}
+
+fn v1_file(mount: &Path, cgroup: &Path) -> PathBuf {
+    mount.join("memory").join(cgroup).join("memory.oom_control")
+}
+
+fn v2_file(mount: &Path, cgroup: &Path) -> PathBuf {
+    mount.join(cgroup).join("memory.events")
+}
+
+fn read_count(file: PathBuf) -> Option<u64> {
+    parse_count(&fs::read_to_string(file).ok()?)
 }
 
 fn parse_count(counters: &str) -> Option<u64> {
@@ -51,9 +81,27 @@ fn parse_count(counters: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
+    use std::fs;
+    use std::path::{Path, PathBuf};
 
-    use super::{counter_file, parse_count};
+    use super::{CGROUP_MOUNT, DockerEngine, count, counter_file, parse_count};
+
+    #[tokio::test]
+    async fn reads_a_default_cgroup_without_the_engine() {
+        for file in [
+            "system.slice/docker-c0ffee.scope/memory.events",
+            "docker/c0ffee/memory.events",
+            "memory/docker/c0ffee/memory.oom_control",
+        ] {
+            let mount = tempfile::tempdir().unwrap();
+            let engine = DockerEngine::new(&mount.path().join("no-socket").to_string_lossy());
+            let path = mount.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "oom_kill 2\n").unwrap();
+            assert_eq!(count(&engine, mount.path(), "c0ffee").await, Some(2), "{file}");
+            assert_eq!(count(&engine, mount.path(), "other").await, None, "{file}");
+        }
+    }
 
     #[test]
     fn finds_the_counter_under_both_cgroup_versions() {
@@ -69,7 +117,7 @@ mod tests {
             ("0::/system.slice/cron.service\n", None),
         ] {
             assert_eq!(
-                counter_file(cgroups, "c0ffee"),
+                counter_file(Path::new(CGROUP_MOUNT), cgroups, "c0ffee"),
                 expected.map(PathBuf::from),
                 "{cgroups}"
             );

@@ -1,5 +1,7 @@
 //! Reads a container's resource usage from the Engine's stats endpoint.
 
+use std::path::Path;
+
 use bollard::models::{ContainerMemoryStats, ContainerStatsResponse};
 use bollard::query_parameters::StatsOptionsBuilder;
 use futures::StreamExt as _;
@@ -11,7 +13,8 @@ use crate::engine::{EngineError, EngineResult, Usage};
 pub(super) async fn fetch(engine: &DockerEngine, container: &str) -> EngineResult<Usage> {
     let options = StatsOptionsBuilder::new().stream(false).one_shot(true).build();
     let mut samples = std::pin::pin!(engine.client()?.stats(container, Some(options)));
-    let (sample, kills) = futures::future::join(samples.next(), oom_kills::count(engine, container)).await;
+    let kills = oom_kills::count(engine, Path::new(oom_kills::CGROUP_MOUNT), container);
+    let (sample, kills) = futures::future::join(samples.next(), kills).await;
     match sample {
         Some(Ok(stats)) => Ok(usage(&stats, kills)),
         Some(Err(error)) => Err(engine.convert_error(error)),
