@@ -7,13 +7,14 @@
 //! - `orchestrator` is the common interface to the two orchestrators.
 //! - `containers` observes the results through the Docker Engines.
 //! - `baseline` measures the Engines alone, as a lower bound.
-//! - `deploys`, `paths`, `https`, `releases`, `setup`, `migrate`, `offsite` and `cluster_backup` are separate
-//!   benchmarks, run as subcommands.
+//! - `daily`, `deploys`, `paths`, `https`, `releases`, `setup`, `migrate`, `offsite` and `cluster_backup` are
+//!   separate benchmarks, run as subcommands.
 
 mod baseline;
 mod cluster_backup;
 mod commands;
 mod containers;
+mod daily;
 mod deploys;
 mod https;
 mod migrate;
@@ -56,6 +57,8 @@ struct Arguments {
 /// Benchmarks other than the default workload comparison.
 #[derive(Debug, Subcommand)]
 enum Benchmark {
+    /// Time the daily commands beside docker, on a manager and through SSH with 50 ms of delay, at two sizes
+    Daily(daily::DailyArguments),
     /// Measure a release beside Swarm and a `depends_on` chain beside Compose, with a health check every 30 s
     Deploys(deploys::DeploysArguments),
     /// Measure throughput and request rate on every network path from a client to a task
@@ -82,6 +85,7 @@ fn main() -> Result<()> {
         package::pack_release()?;
     }
     match &arguments.benchmark {
+        Some(Benchmark::Daily(daily)) => daily::measure(daily),
         Some(Benchmark::Deploys(deploys)) => deploys::measure(deploys),
         Some(Benchmark::Paths(paths)) => paths::measure(paths),
         Some(Benchmark::Https(https)) => https::measure(https),

@@ -301,6 +301,7 @@ const LAYERINGS: &[Layering] = &[
             &["workloads commands"],
             &[
                 "cluster_backup",
+                "daily",
                 "deploys",
                 "https",
                 "load",
