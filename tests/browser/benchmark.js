@@ -11,6 +11,15 @@ const ROUNDS = 5;
 const IDLE_S = 60;
 /** The commands that print the overview's data. */
 const LISTS = ["cluster status", "node ls", "stack ls", "service ls", "ps"];
+/** The name and path of each further page but a task's, and a selector for its main content. */
+const PAGES = [
+  ["services", "/services", "#services table"],
+  ["stack", "/stacks/shop", "#services table"],
+  ["node", "/nodes/node-0", "#tasks table"],
+  ["resources", "/resources", "#networks table"],
+  ["audit", "/audit", "#audit table"],
+  ["service", "/services/service-0", "#tasks table"],
+];
 
 /** @type {Map<string, number[]>} */
 const samples = new Map();
@@ -72,6 +81,23 @@ async function measureStart(tab) {
 }
 
 /**
+ * Loads each page by its address.
+ * @param {Tab} tab
+ */
+async function measurePages(tab) {
+  const open = (/** @type {string[]} */ [name, path, content]) =>
+    time(`navigation to ${name}`, async () => {
+      await tab.page.goto(new URL(path, tab.page.url()).href, { waitUntil: "commit" });
+      await painted(tab, content, /\S/);
+    });
+  for (const page of PAGES) await open(page);
+  // The last page was a service's.
+  const task = await tab.page.locator('#tasks a[href^="/tasks/"]').first().getAttribute("href");
+  assert(task, "the service's page has no link to a task");
+  await open(["task", task, "#health"]);
+}
+
+/**
  * The time includes the command that makes the change.
  * @param {Tab} tab
  */
@@ -120,6 +146,7 @@ for (let round = 1; round <= ROUNDS; round++) {
   const dashboard = await measureStart(tab);
   await measureUpdate(tab);
   if (round === ROUNDS) await measureIdle(tab, dashboard);
+  await measurePages(tab);
   assert.deepEqual(tab.errors, []);
   await tab.page.context().close();
   dashboard.process.kill();

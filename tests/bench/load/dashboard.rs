@@ -9,6 +9,9 @@ use shoal_tests::browser;
 use crate::managers::{Managers, service, settle};
 use crate::tasks::{start_agents, wait_until_idle};
 
+/// The services of the only stack. They have no tasks, and are not among `--services`.
+const STACK_SERVICES: usize = 30;
+
 #[derive(Debug, Args)]
 pub(crate) struct DashboardArguments {
     /// Number of agents
@@ -45,6 +48,12 @@ pub(crate) async fn measure(arguments: &DashboardArguments) -> Result<()> {
         Ok(rows.iter().all(|row| row.running == replicas))
     };
     settle(leader, all_run).await?;
+    // The stack's page needs a stack.
+    let entries = (0..STACK_SERVICES)
+        .map(|number| format!("  s{number}: {{image: 'load:1', deploy: {{replicas: 0}}}}\n"));
+    let file = format!("services:\n{}", String::from_iter(entries));
+    std::fs::write(leader.directory.join("shop.yaml"), file)?;
+    leader.run("shoal stack deploy -d -q --resolve-image never -c shop.yaml shop")?;
     wait_until_idle(&processes).await;
 
     println!(
