@@ -1,5 +1,6 @@
 //! A host that is logged in to, and the steps that can be run on it.
 
+use std::cell::OnceCell;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -55,6 +56,8 @@ pub struct Host<'p> {
     pub facts: HostFacts,
     /// Whether the login could prompt, in which case another one would prompt again.
     pub is_attended: bool,
+    /// The path of the install.sh that has checked the host, configured its Engine and started the daemons.
+    installer: OnceCell<String>,
     shell: RemoteShell,
     progress: &'p HostProgress,
 }
@@ -71,6 +74,7 @@ impl<'p> Host<'p> {
             label: argument.destination.to_string(),
             facts: HostFacts::parse(&shell.run_script(facts::SCRIPT, &[]).await?),
             is_attended: prompts == Prompts::Allowed,
+            installer: OnceCell::new(),
             shell,
             progress,
         })
@@ -176,7 +180,9 @@ impl<'p> Host<'p> {
             command.push("--agent-only");
         }
         self.run(&command, "").await?;
-        if !is_tarball && self.facts.installation.is_some() {
+        if is_tarball {
+            self.installer.get_or_init(|| path);
+        } else if self.facts.installation.is_some() {
             // One at a time, in the order of install.sh.
             for unit in ["shoal-agent", "shoal-manager"] {
                 self.run(&["systemctl", "restart", unit], "").await?;
@@ -188,19 +194,19 @@ impl<'p> Host<'p> {
     /// Creates a cluster with this host as its manager. `options` are those of `shoal cluster init`.
     pub async fn init(&self, address: ClusterAddress, options: &[String]) -> anyhow::Result<()> {
         self.step("creating the cluster");
-        let advertise = advertise_option(address);
+        let node = node_options(address, self.installer.get());
         // `--reset` admits a host that has left an earlier cluster. It does not affect a member.
         let mut command = vec!["shoal", "cluster", "init", "--quiet", "--reset"];
-        command.extend(advertise.iter().chain(options).map(String::as_str));
+        command.extend(node.iter().chain(options).map(String::as_str));
         self.run(&command, "").await
     }
 
     /// Joins the host's agent, and with a manager's token also its manager, to the cluster of `manager`.
     pub async fn join(&self, address: ClusterAddress, manager: &str, token: &str) -> anyhow::Result<()> {
         self.step(&format!("joining through {manager}"));
-        let advertise = advertise_option(address);
+        let node = node_options(address, self.installer.get());
         let mut command = vec!["shoal", "cluster", "join"];
-        command.extend(advertise.as_deref().into_iter().chain(["--", manager]));
+        command.extend(node.iter().map(String::as_str).chain(["--", manager]));
         self.run(&command, token).await
     }
 
@@ -310,6 +316,27 @@ impl<'p> Host<'p> {
     }
 }
 
-fn advertise_option(address: ClusterAddress) -> Option<String> {
-    (!address.is_detected).then(|| format!("--advertise={}", address.ip))
+/// Returns the options that `shoal cluster init` and `join` share. With an installer, they do not repeat its work.
+fn node_options(address: ClusterAddress, installer: Option<&String>) -> Vec<String> {
+    let advertise = (!address.is_detected).then(|| format!("--advertise={}", address.ip));
+    let installer = installer.map(|path| format!("--installer={path}"));
+    advertise.into_iter().chain(installer).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ClusterAddress, node_options};
+
+    #[test]
+    fn only_a_host_that_the_installer_has_prepared_skips_its_checks() {
+        let address = ClusterAddress {
+            ip: [10, 0, 0, 11].into(),
+            is_detected: false,
+        };
+        assert_eq!(node_options(address, None), ["--advertise=10.0.0.11"]);
+        assert_eq!(
+            node_options(address, Some(&"/s/install.sh".to_owned())),
+            ["--advertise=10.0.0.11", "--installer=/s/install.sh"]
+        );
+    }
 }
