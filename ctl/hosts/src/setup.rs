@@ -45,7 +45,9 @@ pub use self::progress::HostProgress;
 pub use self::survey::{Problems, for_all, survey};
 use shoal_client::exit::{self, Exit};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause between two attempts doubles from the first to the longest. Most waits of a setup are short.
+const FIRST_PAUSE: Duration = Duration::from_millis(25);
+const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 
 /// Returns the directory of this program, in which the daemons' programs are installed too.
 pub fn programs_dir() -> anyhow::Result<PathBuf> {
@@ -59,12 +61,31 @@ pub async fn retry<T>(
     mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + timeout;
+    let mut pause = FIRST_PAUSE;
     loop {
         match attempt().await {
             Err(error) if exit::from_error(&error) != Exit::Denied && Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await
+                sleep(pause).await;
+                pause = LONGEST_PAUSE.min(pause * 2);
             }
             result => return result,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Duration, Instant, retry};
+
+    #[tokio::test(start_paused = true)]
+    async fn first_attempts_follow_each_other_quickly() {
+        let (start, mut times_ms) = (Instant::now(), Vec::new());
+        let result: anyhow::Result<()> = retry(Duration::from_millis(800), async || {
+            times_ms.push(start.elapsed().as_millis());
+            anyhow::bail!("not yet")
+        })
+        .await;
+        assert!(result.is_err());
+        assert_eq!(times_ms, [0, 25, 75, 175, 375, 625, 875]);
     }
 }
