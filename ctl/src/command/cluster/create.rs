@@ -11,7 +11,7 @@ use shoal_client::api::{CREDENTIAL_VARIABLE, ClusterClient, ClusterStatus, Conne
 use shoal_client::context::ContextStore;
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
-use shoal_client::ssh::SshTunnel;
+use shoal_client::ssh::{Destination, SshTunnel};
 use shoal_hosts::setup::{
     self, Host, HostProgress, ManagerChoice, Packages, PlanOptions, PlannedHost, Problems,
 };
@@ -77,10 +77,8 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<E
         .first()
         .filter(|host| host.argument.destination == args.hosts.hosts[0].destination);
     let cluster = context.own_cluster(first)?;
-    if let Some(first) = first.filter(|first| context.cluster.is_none() && !args.direct && !first.is_attended)
-    {
-        problems.keep(&first.label, check_forwarding(first).await);
-    }
+    let tunnelled = first.filter(|first| context.cluster.is_none() && !args.direct && !first.is_attended);
+    let tunnelled = tunnelled.map(|first| first.argument.destination.clone());
     // An earlier run may have created the first manager.
     let created = first.filter(|_| cluster.is_some());
     let manager_addresses =
@@ -94,7 +92,11 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<E
         node_addresses: Vec::new(),
         has_direct_clients: args.direct,
     };
-    let planned = setup::plan_joins(surveyed, &options, &mut problems).await;
+    let (planned, forwarding) = tokio::join!(
+        setup::plan_joins(surveyed, &options, &mut problems),
+        check_forwarding(tunnelled)
+    );
+    problems.keep(&args.hosts.hosts[0].destination.to_string(), forwarding);
     problems.end_checks()?;
     write_stdout(&setup::render_plan(&planned, context.cluster.is_none()));
     if args.hosts.dry_run {
@@ -137,9 +139,12 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<E
     Ok(Exit::Success)
 }
 
-async fn check_forwarding(host: &Host<'_>) -> anyhow::Result<()> {
-    let tunnel = SshTunnel::to_host(host.argument.destination.clone());
-    tunnel
+/// Checks the SSH server through which the context will connect, if there is one. That takes a login of its own.
+async fn check_forwarding(server: Option<Destination>) -> anyhow::Result<()> {
+    let Some(server) = server else {
+        return Ok(());
+    };
+    SshTunnel::to_host(server)
         .check_forwarding()
         .await
         .map_err(|error| anyhow::anyhow!("{error}, or pass --direct"))
