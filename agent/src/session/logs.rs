@@ -244,15 +244,22 @@ impl LineAssembler {
             *since = time_ns;
         }
         let mut out = Vec::new();
-        for byte in chunk.bytes {
-            if byte == b'\n' || partial.len() >= LINE_MAX {
-                let bytes = std::mem::take(partial);
-                let continues = byte != b'\n';
-                out.push(log_line(chunk.stderr, *since, bytes, continues));
-                *since = time_ns;
+        let mut end_line = |bytes: Vec<u8>, continues: bool| {
+            out.push(log_line(chunk.stderr, *since, bytes, continues));
+            *since = time_ns;
+        };
+        for piece in chunk.bytes.split_inclusive(|byte| *byte == b'\n') {
+            let terminated = piece.strip_suffix(b"\n");
+            let mut text = terminated.unwrap_or(piece);
+            while partial.len() + text.len() > LINE_MAX {
+                let (fitting, rest) = text.split_at(LINE_MAX - partial.len());
+                partial.extend_from_slice(fitting);
+                end_line(std::mem::take(partial), true);
+                text = rest;
             }
-            if byte != b'\n' {
-                partial.push(byte);
+            partial.extend_from_slice(text);
+            if terminated.is_some() {
+                end_line(std::mem::take(partial), false);
             }
         }
         out

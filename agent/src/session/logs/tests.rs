@@ -45,6 +45,23 @@ fn splits_a_long_line_and_marks_the_continuation() {
 }
 
 #[test]
+fn full_part_waits_for_the_next_byte_to_tell_whether_the_line_continues() {
+    let full = "x".repeat(LINE_MAX);
+    for (next, expected) in [
+        ("\n\n", [(LINE_MAX, false), (0, false)]),
+        ("y\n", [(LINE_MAX, true), (1, false)]),
+    ] {
+        let mut lines = LineAssembler::default();
+        assert!(lines.push(chunk(false, &full)).is_empty());
+        let parts = lines.push(chunk(false, next)).into_iter();
+        assert_eq!(
+            Vec::from_iter(parts.map(|part| (part.line.len(), part.goes_on))),
+            expected
+        );
+    }
+}
+
+#[test]
 fn assembles_lines_per_stream() {
     let mut lines = LineAssembler::default();
     assert!(lines.push(chunk(false, "he")).is_empty());
