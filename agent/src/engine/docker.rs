@@ -22,6 +22,7 @@ mod health_check;
 mod host_path;
 mod image;
 mod interfaces;
+mod log_batches;
 mod logs;
 mod mark;
 mod network;

@@ -10,7 +10,7 @@ use bollard::query_parameters::LogsOptionsBuilder;
 use futures::{StreamExt as _, stream};
 use shoal_proto::spec::command::RUN_LABEL;
 
-use super::{DockerEngine, convert};
+use super::{DockerEngine, convert, log_batches};
 use crate::clock::parse_rfc3339_ns;
 use crate::engine::{EngineError, EngineResult, EngineStream, LogChunk, LogQuery};
 
@@ -67,7 +67,7 @@ pub(super) async fn read(
     let items = stream::unfold(reader, |mut reader| async move {
         Some((reader.next().await.transpose()?, reader))
     });
-    Ok(items.boxed())
+    Ok(log_batches::start(items.boxed()))
 }
 
 /// bollard returns the frame of an Engine's error, which has the stream id 3, as a terminal's output.
