@@ -1,26 +1,24 @@
 //! `shoal service logs` and `shoal stack logs`: print the logs of tasks, each line prefixed with its task's
 //! name.
 
+mod output;
+
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use anstream::AutoStream;
-use anstream::stream::{AsLockedWrite, RawStream};
 use anstyle::AnsiColor;
 use anyhow::Context as _;
 use clap::Args;
-use futures::StreamExt as _;
 use shoal_client::api::log_cursor::LogCursor;
 use shoal_client::api::{ClusterClient, LogGap, LogLine, LogOptions, TaskRow};
 use shoal_client::clock;
 use shoal_client::exit::{self, Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_proto::object::service::SlotKey;
-use shoal_terminal::render::output::{PipeState, write_raw};
-use shoal_text::escape;
 use shoal_text::time::TimeArg;
 
+use self::output::LineOutput;
 use super::name::StackServices;
 use super::task_id;
 use crate::command::log_filter::LogFilter;
@@ -214,7 +212,8 @@ impl<'a> LogPrinter<'a> {
         let mut has_partial_log = false;
         let (mut has_lines, mut has_unreachable_node, mut unreadable) = (false, false, 0);
         let mut lines = std::pin::pin!(cluster.logs(requested, options).await?);
-        while let Some(line) = lines.next().await {
+        let mut output = LineOutput::new();
+        while let Some(line) = output.next(&mut lines).await? {
             let line = match line {
                 // Part of the log is unavailable, for example from a removed container or an unreachable
                 // node.
@@ -248,14 +247,7 @@ impl<'a> LogPrinter<'a> {
                 let task = line.task.clone();
                 self.names.entry(task.clone()).or_insert(task);
             }
-            let formatted = self.format_line(&line);
-            let written = match line.stderr {
-                true => write_line(io::stderr(), &formatted),
-                false => write_line(io::stdout(), &formatted),
-            };
-            if written.context("cannot write the logs")? == PipeState::Closed {
-                break;
-            }
+            output.push(line.stderr, self.format_line(&line));
         }
         if has_partial_log && !options.follow {
             anyhow::bail!("the logs are incomplete, for the reasons above");
@@ -323,15 +315,6 @@ impl<'a> LogPrinter<'a> {
         let style = COLOURS[hash % COLOURS.len()].on_default();
         format!("{style}{name}{style:#} | {stamp}")
     }
-}
-
-/// Writes a formatted line. A terminal receives only its text and colours, and a pipe or a file its bytes.
-fn write_line(stream: impl RawStream + AsLockedWrite, line: &[u8]) -> io::Result<PipeState> {
-    if !stream.is_terminal() {
-        return write_raw(stream, line);
-    }
-    let text = escape::coloured(&String::from_utf8_lossy(line));
-    write_raw(AutoStream::auto(stream), text.as_bytes())
 }
 
 /// Returns how many tasks of `services` have or had a container. Returns zero for a single task's name, and on error.
