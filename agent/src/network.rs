@@ -65,7 +65,7 @@ pub mod wireguard;
 #[cfg(test)]
 mod testing;
 
-pub use host::{Listeners, default_route, ipv6, live_addresses, port_owner};
+pub use host::{Listeners, create_in_namespace, default_route, ipv6, live_addresses, port_owner};
 pub use kernel::Kernel;
 pub use model::{naming, repairs};
 pub use reconciler::NetworkReconciler;

@@ -1,4 +1,4 @@
-//! Facts about the host that come from `/proc`, `/sys` and `/etc`, and a runner for its programs.
+//! Facts about the host that come from `/proc`, `/sys`, `/etc` and netlink, and a runner for its programs.
 
 pub mod command;
 pub mod default_route;
@@ -6,10 +6,14 @@ pub mod ipv4;
 pub mod ipv6;
 mod listeners;
 mod live_addresses;
+mod namespace;
+pub(crate) mod netlink;
 mod port_owner;
 pub mod proxy_user;
+mod socket_diag;
 mod veth;
 
 pub use listeners::Listeners;
 pub use live_addresses::live_addresses;
+pub use namespace::create_in_namespace;
 pub use port_owner::{owner_pid, port_owner};

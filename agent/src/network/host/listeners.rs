@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use shoal_daemon::routes;
 
 use super::default_route::DefaultRoute;
+use super::socket_diag;
 
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
@@ -28,17 +29,7 @@ pub struct Listeners {
 impl Listeners {
     /// Reads the listeners of a process's network namespace. Returns `None` if the process has exited.
     pub fn of_process(pid: u32) -> Option<Self> {
-        let mut sockets = Vec::new();
-        for table in ["tcp", "tcp6"] {
-            match File::open(format!("/proc/{pid}/net/{table}")) {
-                Ok(file) => sockets.extend(listening_sockets(
-                    BufReader::new(file).lines().map_while(Result::ok),
-                )),
-                // The kernel has no IPv6.
-                Err(error) if table == "tcp6" && error.kind() == ErrorKind::NotFound => {}
-                Err(_) => return None,
-            }
-        }
+        let sockets = socket_diag::listeners_of(pid).ok().or_else(|| read_tables(pid))?;
         let route_table = fs::read_to_string(format!("/proc/{pid}/net/route")).ok()?;
         Some(Self::classify(&sockets, &route_table))
     }
@@ -74,6 +65,22 @@ fn is_on_other_network(address: IpAddr, route_table: &str) -> bool {
         })
 }
 
+/// Reads the listening sockets from `/proc`, which is slower than `socket_diag` and needs no kernel module.
+fn read_tables(pid: u32) -> Option<Vec<SocketAddr>> {
+    let mut sockets = Vec::new();
+    for table in ["tcp", "tcp6"] {
+        match File::open(format!("/proc/{pid}/net/{table}")) {
+            Ok(file) => sockets.extend(listening_sockets(
+                BufReader::new(file).lines().map_while(Result::ok),
+            )),
+            // The kernel has no IPv6.
+            Err(error) if table == "tcp6" && error.kind() == ErrorKind::NotFound => {}
+            Err(_) => return None,
+        }
+    }
+    Some(sockets)
+}
+
 /// Parses the rows of a table. The kernel lists the listening sockets first, so the connections are not read.
 fn listening_sockets(lines: impl Iterator<Item = String>) -> impl Iterator<Item = SocketAddr> {
     lines.skip(1).map_while(|row| listening_socket(&row))
@@ -99,7 +106,7 @@ fn listening_socket(row: &str) -> Option<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::{IpAddr, Listeners, listening_sockets};
+    use super::{IpAddr, Listeners, listening_sockets, read_tables};
 
     fn row(address: &str, port: u16, state: &str) -> String {
         let bytes = match address.parse().unwrap() {
@@ -157,6 +164,8 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let found = Listeners::of_process(std::process::id()).unwrap();
         assert!(found.loopback.contains(&listener.local_addr().unwrap().port()));
+        let in_tables = read_tables(std::process::id()).unwrap();
+        assert!(in_tables.contains(&listener.local_addr().unwrap()));
         assert_eq!(Listeners::of_process(u32::MAX), None);
     }
 }

@@ -13,19 +13,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use rtnetlink::sys::Socket;
 
-use super::nfnetlink::{ANY_FAMILY, RawMessage, attribute, messages, open, request, write_attribute};
+use super::nfnetlink::{ANY_FAMILY, attribute, open, request, write_attribute};
 use super::{DnatFlows, ProxyFlows, StaleFlows, sysctl};
+use crate::network::host::netlink::{DONE, DUMP, ERROR, RawMessage, messages};
 use crate::network::model::addressing::IpFamily;
 
 /// `NFNL_SUBSYS_CTNETLINK`, the upper byte of the message type.
 const SUBSYSTEM: u16 = 1;
 const GET: u16 = SUBSYSTEM << 8 | 1;
 const DELETE: u16 = SUBSYSTEM << 8 | 2;
-/// `NLMSG_DONE` and `NLMSG_ERROR`.
-const DONE: u16 = 3;
-const ERROR: u16 = 2;
-/// `NLM_F_DUMP`.
-const DUMP: u16 = 0x300;
 /// Connection attributes: `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY`, `CTA_ID` and `CTA_ZONE`.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;

@@ -1,8 +1,8 @@
 //! Minimal framing of nfnetlink (netfilter netlink) messages and attributes, for the conntrack client and the
-//! nftables watcher. The header fields are in native byte order, and the sizes are in bytes:
+//! nftables watcher. These parts follow the netlink header. Their fields are in native byte order, and the sizes are in
+//! bytes:
 //!
 //! ```text
-//! netlink header     length (4), type (2), flags (2), sequence number (4), port id (4)
 //! nfnetlink header   address family (1), version (1), resource id (2)
 //! each attribute     length (2), type (2), value, padding to a multiple of 4
 //! ```
@@ -14,13 +14,10 @@ use std::io;
 use nix::libc::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 
+use crate::network::host::netlink::{self, aligned};
+
 /// `AF_UNSPEC`, which selects all address families.
 pub(super) const ANY_FAMILY: u8 = 0;
-/// `NLM_F_REQUEST`.
-const REQUEST: u16 = 0x01;
-/// Combined length of the netlink and nfnetlink headers.
-pub(super) const HEADERS_LEN: usize = NETLINK_HEADER_LEN + 4;
-const NETLINK_HEADER_LEN: usize = 16;
 /// Mask for an attribute's type. The upper two bits are encoding flags.
 const TYPE_MASK: u16 = 0x3fff;
 
@@ -34,45 +31,7 @@ pub(super) fn open() -> io::Result<Socket> {
 
 /// Encodes a request: the netlink header, the nfnetlink header and the attributes.
 pub(super) fn request(kind: u16, family: u8, flags: u16, attributes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADERS_LEN + attributes.len()).unwrap_or(u32::MAX);
-    let mut message = length.to_ne_bytes().to_vec();
-    message.extend(kind.to_ne_bytes());
-    message.extend((REQUEST | flags).to_ne_bytes());
-    // Sequence number and port id. Zero is enough, because only one request is in flight.
-    message.extend([0; 8]);
-    message.extend([family, 0, 0, 0]);
-    message.extend(attributes);
-    message
-}
-
-/// Rounds a length up to netlink's four-byte alignment.
-fn aligned(length: usize) -> usize {
-    length.div_ceil(4) * 4
-}
-
-/// One netlink message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RawMessage<'a> {
-    pub(super) kind: u16,
-    /// In a notification, the port id of the socket that sent the triggering request.
-    pub(super) port: u32,
-    /// Starts with the nfnetlink header, if the message has one.
-    pub(super) body: &'a [u8],
-}
-
-/// Splits a datagram into its messages.
-pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = RawMessage<'_>> {
-    std::iter::from_fn(move || {
-        let length = bytes.get(..4)?.try_into().ok().map(u32::from_ne_bytes)? as usize;
-        let message = bytes.get(..length)?;
-        let body = message.get(NETLINK_HEADER_LEN..)?;
-        bytes = bytes.get(aligned(length)..).unwrap_or_default();
-        Some(RawMessage {
-            kind: u16::from_ne_bytes([message[4], message[5]]),
-            port: u32::from_ne_bytes([message[12], message[13], message[14], message[15]]),
-            body,
-        })
-    })
+    netlink::request(kind, flags, &[&[family, 0, 0, 0][..], attributes].concat())
 }
 
 /// Returns the value of the first attribute of the given type.
@@ -99,7 +58,8 @@ pub(super) fn write_attribute(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use super::{RawMessage, attribute, messages, write_attribute};
+    use super::{attribute, write_attribute};
+    use crate::network::host::netlink::{RawMessage, messages};
 
     #[test]
     fn splits_messages_and_attributes() {

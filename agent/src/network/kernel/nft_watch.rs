@@ -10,8 +10,9 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
 
-use super::nfnetlink::{ANY_FAMILY, RawMessage, attribute, messages, open, request};
+use super::nfnetlink::{ANY_FAMILY, attribute, open, request};
 use super::{KernelError, KernelEvent};
+use crate::network::host::netlink::{RawMessage, messages};
 use crate::network::model::naming::TABLE;
 use crate::network::util::lock;
 
@@ -132,12 +133,13 @@ fn is_foreign_change(bytes: &[u8], agent_pids: &NftPids, table_changed: &mut boo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::kernel::nfnetlink::{HEADERS_LEN, write_attribute};
+    use crate::network::host::netlink::HEADER_LEN;
+    use crate::network::kernel::nfnetlink::write_attribute;
 
     const NEW_RULE: u16 = 6;
 
     fn message(kind: u16, port: u32, attribute: u16, value: &[u8]) -> Vec<u8> {
-        let mut bytes = vec![0; HEADERS_LEN];
+        let mut bytes = vec![0; HEADER_LEN + 4];
         write_attribute(&mut bytes, attribute, value);
         let length = u32::try_from(bytes.len()).unwrap();
         bytes[..4].copy_from_slice(&length.to_ne_bytes());

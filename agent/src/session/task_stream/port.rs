@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use nix::sched::{CloneFlags, setns};
 use rustix::net::sockopt::set_socket_linger;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -15,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::engine::ObservedContainer;
+use crate::network::create_in_namespace;
 use crate::session::bulk::{BulkInput, Responder};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,19 +48,12 @@ pub(super) async fn connect(container: &ObservedContainer, port: u16) -> Result<
     }
 }
 
-/// Creates a socket for the family of `address`. A socket stays in the namespace in which it was created.
+/// Creates a socket for the family of `address`.
 fn socket_in(namespace: &File, address: IpAddr) -> io::Result<TcpSocket> {
-    let create = || {
-        setns(namespace, CloneFlags::CLONE_NEWNET)?;
-        if address.is_ipv4() {
-            TcpSocket::new_v4()
-        } else {
-            TcpSocket::new_v6()
-        }
-    };
-    // The thread stays in the namespace too, so it must be a new one that ends afterwards.
-    let created = std::thread::scope(|scope| scope.spawn(create).join());
-    created.map_err(|_| io::Error::other("the connecting thread panicked"))?
+    create_in_namespace(namespace, || match address {
+        IpAddr::V4(_) => TcpSocket::new_v4(),
+        IpAddr::V6(_) => TcpSocket::new_v6(),
+    })
 }
 
 /// Copies data in both directions until both have ended. A half-close is passed on, and any other end is a reset.

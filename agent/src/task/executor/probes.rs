@@ -22,7 +22,7 @@ use crate::task::{TrialFinding, TrialProbe};
 
 /// The bounds of the pause between two reads of a container's listeners, while its task starts.
 const STARTING_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(250));
-/// The same once the task runs. Each read walks the kernel's table of all connections, which takes milliseconds.
+/// The same once the task runs. Without the module `tcp_diag`, each read takes milliseconds.
 const RUNNING_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 /// Within those bounds, the pause is the time for which the task has been starting or running, divided by this.
 const AGE_PER_PAUSE: u32 = 4;
