@@ -19,6 +19,7 @@ mod names;
 mod outcome;
 mod project;
 mod responses;
+mod round_trips;
 mod server;
 mod volumes;
 

@@ -3,7 +3,7 @@
 //! A revision is one numbered version of a service's task template. A rollout replaces the tasks with those
 //! of another revision, and a release is a canary or blue-green rollout.
 
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use shoal_proto::object::release::ReleaseAction;
 use shoal_proto::object::service::{Platform, Revision, ServiceSpec};
 use shoal_proto::object::update::RolloutAction;
@@ -16,6 +16,9 @@ use super::types::{
 };
 use super::{ClusterClient, ContentKind, LogOptions, RegistryCredential, SpecNames, status_to_error};
 use crate::clock::request_id;
+
+/// The number of services that [`ClusterClient::service_details`] requests at once.
+const CONCURRENT_READS_MAX: usize = 32;
 
 /// The target and scope of a rollback.
 #[derive(Debug, Clone, Copy, Default)]
@@ -111,6 +114,27 @@ impl ClusterClient {
             revision: decode_required(response.revision, "revision")?,
             previous: response.previous_revision.map(decode).transpose()?,
         })
+    }
+
+    /// Looks up the listed services, without a round trip for each. Returns them in the order of `rows`.
+    ///
+    /// Fails if one no longer exists.
+    pub async fn service_details(&mut self, rows: &[&ServiceRow]) -> anyhow::Result<Vec<ServiceDetail>> {
+        let ids = Vec::from_iter(rows.iter().map(|row| row.service.id.to_string()));
+        let attempts = stream::iter(ids.clone()).map(|id| {
+            let mut client = self.single_attempt(self.freshness);
+            async move { client.service(&id).await }
+        });
+        let concurrent: anyhow::Result<Vec<_>> = attempts.buffered(CONCURRENT_READS_MAX).try_collect().await;
+        if concurrent.is_ok() {
+            return concurrent;
+        }
+        // Only one call at a time may reconnect, because that can prompt for a password.
+        let mut details = Vec::new();
+        for id in &ids {
+            details.push(self.service(id).await?);
+        }
+        Ok(details)
     }
 
     /// Resolves an image tag in its registry. A failed lookup is reported in the result, not as an error.

@@ -69,10 +69,10 @@ impl LocalData {
         data.stack.clone_from(&loaded.stack);
         data.directory = tree::identity(&loaded.project_dir).filter(|_| loaded.is_named_after_directory);
         data.listed = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
-        for ServiceRow { service, .. } in before {
-            let revision = cluster.service(&service.id.text()).await?.revision;
-            data.running
-                .insert(service.name.clone(), TaskTemplate::clone(&revision.template));
+        let details = cluster.service_details(&Vec::from_iter(before)).await?;
+        for (ServiceRow { service, .. }, detail) in before.iter().zip(details) {
+            let template = TaskTemplate::clone(&detail.revision.template);
+            data.running.insert(service.name.clone(), template);
         }
         data.deployed = data.deployed_paths();
         data.apply(loaded, options, converted)?;

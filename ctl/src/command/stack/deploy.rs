@@ -426,20 +426,20 @@ async fn running_specs(
     let names = desired.iter().map(|service| service.name.as_str());
     let owners = names.clone().filter_map(|name| build_for(&loaded.builds, name));
     let wanted: BTreeSet<&str> = owners.map(|(owner, _)| owner).chain(names).collect();
+    let rows = Vec::from_iter(
+        before
+            .iter()
+            .filter(|row| wanted.contains(row.service.name.as_str())),
+    );
+    let details = cluster.service_details(&rows).await?;
     let mut running = BTreeMap::new();
-    for Service {
-        id, name, settings, ..
-    } in before.iter().map(|row| &row.service)
-    {
-        if wanted.contains(name.as_str()) {
-            let revision = cluster.service(&id.text()).await?.revision;
-            let spec = ServiceSpec {
-                name: name.clone(),
-                settings: settings.clone(),
-                template: TaskTemplate::clone(&revision.template),
-            };
-            running.insert(name.clone(), spec);
-        }
+    for (row, detail) in rows.into_iter().zip(details) {
+        let spec = ServiceSpec {
+            name: row.service.name.clone(),
+            settings: row.service.settings.clone(),
+            template: TaskTemplate::clone(&detail.revision.template),
+        };
+        running.insert(row.service.name.clone(), spec);
     }
     Ok(running)
 }
