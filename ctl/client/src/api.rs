@@ -247,11 +247,7 @@ impl ClusterClient {
     {
         // Fetch the cluster's level only if the request sets a field that the previous release lacks.
         if wire::schema::newer_field(&request, level::PREVIOUS).is_some() {
-            let cluster_level = self.level().await?;
-            if let Some(field) = wire::schema::newer_field(&request, cluster_level) {
-                let feature = format!("the setting {}", field.path);
-                anyhow::bail!(level::upgrade_needed(&feature, field.level));
-            }
+            check_level(&request, self.level().await?)?;
         }
         self.call_with_retries(request, wire::schema::is_write, method)
             .await
@@ -313,6 +309,15 @@ impl ClusterClient {
             self.managers = advertised.to_owned();
         }
     }
+}
+
+/// Fails if the request sets a field that managers of `cluster_level` might ignore.
+fn check_level(request: &impl prost::Name, cluster_level: u32) -> anyhow::Result<()> {
+    if let Some(field) = wire::schema::newer_field(request, cluster_level) {
+        let feature = format!("the setting {}", field.path);
+        anyhow::bail!(level::upgrade_needed(&feature, field.level));
+    }
+    Ok(())
 }
 
 fn remove_request(name_or_id: &str) -> wire::RemoveRequest {

@@ -9,7 +9,7 @@ use shoal_proto::{level, wire};
 use self::types::{DeployResult, StackRevisionDetail, decode_deploy_result, revision_detail};
 use super::service::RollbackOptions;
 use super::types::{StackRow, decode, decode_required};
-use super::{ClusterClient, RegistryCredential};
+use super::{ClusterClient, RegistryCredential, check_level};
 use crate::clock::request_id;
 
 /// Options for a stack deploy.
@@ -65,7 +65,12 @@ impl ClusterClient {
             volume_pins: options.volume_pins,
             commit: commit.as_ref().map(wire::GitCommit::from),
         };
-        decode_deploy_result(self.call(request, async |c, r| c.deploy_stack(r).await).await?)
+        // `call` would fetch the level again.
+        check_level(&request, cluster_level.max(level::PREVIOUS))?;
+        let response = self.call_with_retries(request, wire::schema::is_write, async |c, r| {
+            c.deploy_stack(r).await
+        });
+        decode_deploy_result(response.await?)
     }
 
     /// Rolls a stack back to an earlier revision.

@@ -40,3 +40,10 @@ async fn concurrent_reads_of_services_survive_an_election() {
         assert_eq!(calls, failures + 1);
     }
 }
+
+#[tokio::test]
+async fn deploy_reads_the_level_once() {
+    let (output, calls) = redeploy("GetClusterStatus", 0).await;
+    assert_exit(&output, 0, "");
+    assert_eq!(calls, 1);
+}
