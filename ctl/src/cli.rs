@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use shoal_client::api::{ContentKind, Freshness};
 use shoal_client::exit::{Exit, usage_error};
-use shoal_client::session::Session;
+use shoal_client::session::{IdleClient, Session};
 use shoal_terminal::wait::WaitArgs;
 
 use self::short_names::StackChoice;
@@ -245,6 +245,7 @@ impl Cli {
             host: self.host,
             context: self.context,
             freshness,
+            idle: IdleClient::default(),
         };
         short_names::expand(&session, &self.stack_choice, &mut self.command).await?;
         match self.command {

@@ -119,10 +119,7 @@ async fn expand_in_stack(session: &Session, stack: &str, references: Vec<&mut St
         )));
     }
     let prefix = format!("{stack}_");
-    let services = match session.cluster().await {
-        Ok(mut cluster) => StackServices::read(&mut cluster, stack).await,
-        Err(error) => Err(error),
-    };
+    let services = read_services(session, stack).await;
     // The command reports an outage or an unknown name itself, in its own format.
     let services = services.unwrap_or_else(|_| StackServices::new(stack, &[]));
     for reference in references {
@@ -165,12 +162,20 @@ async fn expand_in_project(
     Ok(())
 }
 
+async fn read_services(session: &Session, stack: &str) -> anyhow::Result<StackServices> {
+    let mut cluster = session.cluster().await?;
+    let services = StackServices::read(&mut cluster, stack).await?;
+    session.release(cluster);
+    Ok(services)
+}
+
 async fn read_names(session: &Session, with_nodes: bool) -> anyhow::Result<Vec<String>> {
     let mut cluster = session.cluster().await?;
     let mut objects = cluster.names(&NameQuery::Services).await?;
     if with_nodes {
         objects.extend(cluster.names(&NameQuery::Nodes).await?);
     }
+    session.release(cluster);
     Ok(objects.into_iter().map(|object| object.name).collect())
 }
 

@@ -77,6 +77,7 @@ impl WatchedManager {
             host: Some(format!("unix://{}", socket.display())),
             context: None,
             freshness: Freshness::Linearizable,
+            idle: Default::default(),
         };
         let test = Box::pin(async { test(LiveCluster::start(&session).await.unwrap()).await });
         tokio::task::LocalSet::new().run_until(test).await;
