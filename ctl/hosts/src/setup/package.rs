@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use flate2::read::GzDecoder;
 use shoal_client::exit::usage_error;
+use shoal_proto::level::VERSION;
 
 use super::facts::{HostFacts, Installation};
 use super::{bundle, package_header};
@@ -108,7 +109,7 @@ impl Package {
             .or_else(|| Self::tarball(&read_metadata(content).ok()?, Some(file.to_owned())));
         let package = package.with_context(|| {
             format!(
-                "{} is not a Shoal package: pass a .tar.gz, .deb or .rpm from deploy/package",
+                "{} is not a Shoal package for Linux: pass its .tar.gz, .deb or .rpm from a release or from deploy/package",
                 file.display()
             )
         })?;
@@ -207,7 +208,8 @@ impl Packages {
                 facts.arch
             ),
             (None, None) if self.0.is_empty() => bail!(
-                "shoal-manager, shoal-agent and shoal-ingress for Linux are not all installed beside this shoal: pass a package for {} with --package",
+                "Shoal's daemons for Linux are not installed beside this shoal: pass a package for the host, as in \
+                 --package shoal-{VERSION}-linux-{}.tar.gz",
                 facts.arch
             ),
             (None, None) => bail!(
@@ -256,7 +258,7 @@ mod tests {
 
     use flate2::write::GzEncoder;
 
-    use super::{Packages, is_older};
+    use super::{Packages, VERSION, is_older};
     use crate::setup::facts::HostFacts;
 
     /// Returns the start of the package that `name` describes as `FORMAT PACKAGE VERSION REVISION ARCH`.
@@ -330,6 +332,14 @@ mod tests {
                 .unwrap_err()
                 .contains("pass the .rpm for aarch64")
         );
+    }
+
+    #[test]
+    fn cli_without_daemons_names_the_linux_package() {
+        let facts = HostFacts::parse("arch=aarch64\nnative=deb");
+        let error = Packages(Vec::new()).select(&facts).unwrap_err().to_string();
+        let expected = format!("--package shoal-{VERSION}-linux-aarch64.tar.gz");
+        assert!(error.ends_with(&expected), "{error}");
     }
 
     #[test]
