@@ -56,6 +56,7 @@ mod plain_file;
 mod preflight;
 mod public_hosts;
 mod readiness;
+mod recipes;
 mod restore;
 mod schedules;
 mod setup;

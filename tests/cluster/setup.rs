@@ -3,7 +3,7 @@
 
 mod lifecycle;
 mod refusals;
-mod tutorial;
+pub(crate) mod tutorial;
 
 use std::time::Duration;
 

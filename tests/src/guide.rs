@@ -30,6 +30,20 @@ pub fn page(name: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
+/// Reads the text under one `##` heading of the page `name`.
+///
+/// # Panics
+/// Panics if the page has no such section.
+pub fn section(name: &str, heading: &str) -> String {
+    let page = page(name);
+    let found = page
+        .split("\n## ")
+        .find(|section| section.lines().next() == Some(heading));
+    found
+        .unwrap_or_else(|| panic!("{name} has no section {heading}"))
+        .to_owned()
+}
+
 /// Parses the shell blocks of a page, in order.
 ///
 /// # Panics
@@ -65,15 +79,7 @@ pub fn run_page(bed: &Bed, name: &str) -> Result<()> {
 /// # Panics
 /// Panics if the page has no such section, or the section has no blocks.
 pub fn run_section(bed: &Bed, name: &str, heading: &str) -> Result<()> {
-    let page = page(name);
-    let section = page
-        .split("\n## ")
-        .find(|section| section.lines().next() == Some(heading));
-    run_blocks(
-        bed,
-        name,
-        section.unwrap_or_else(|| panic!("{name} has no section {heading}")),
-    )
+    run_blocks(bed, name, &section(name, heading))
 }
 
 fn run_blocks(bed: &Bed, name: &str, text: &str) -> Result<()> {

@@ -53,7 +53,10 @@ pub fn replay(host: &Host, page: &str) -> Result<()> {
 }
 
 /// Applies one hunk of a unified diff, without its header.
-fn patched(file: &str, diff: &str) -> String {
+///
+/// # Panics
+/// Panics if the hunk does not apply.
+pub fn patched(file: &str, diff: &str) -> String {
     let without = |sign| {
         let lines = diff.split_inclusive('\n').filter(|line| !line.starts_with(sign));
         lines.map(|line| &line[1..]).collect::<String>()

@@ -20,8 +20,9 @@ const CA_LIFETIME_S: u64 = 90 * 24 * 3_600;
 fn pages_show_real_sessions() -> Result<()> {
     let bed = Bed::with_engines(&[Engine::V26; WORKSTATION])?;
     package::install_cli(ssh::set_up(&bed)?)?;
-    let _mirror = start_mirror(&bed)?;
+    let mirror = start_mirror(&bed)?;
     let workstation = bed.host(WORKSTATION);
+    push_nginx(&mirror, workstation)?;
     workstation.put("/root/Dockerfile", guide::page("../examples/notes/Dockerfile"))?;
     workstation.sh("cp notes/notes.py notes/schema.sql .")?;
     let tutorial = guide::page("start/tutorial.md");
@@ -52,15 +53,16 @@ fn pages_show_real_sessions() -> Result<()> {
     transcript::replay(workstation, first_screen)
 }
 
-fn start_mirror(bed: &Bed) -> Result<Registry> {
+/// Provides the base images of the tutorial's application: Python on the workstation, and PostgreSQL in a mirror.
+pub(crate) fn start_mirror(bed: &Bed) -> Result<Registry> {
     let registry = Registry::start(bed, 5000, Access::Open)?;
-    let (builder, mirror) = (bed.host(WORKSTATION), registry.address());
+    let (builder, mirror) = (super::workstation(bed), registry.address());
     let apps = rootfs::build("apps")?.join("apps");
     copy_stack(builder, "notes")?;
     builder.sh(&format!(
-        "cd {0} && docker import nginx.tar debian/nginx && docker import flask.tar debian/flask && \
-         sh /root/notes/build-postgres {0} h{WORKSTATION}",
-        apps.display()
+        "docker import {0}/flask.tar debian/flask && sh notes/build-postgres {0} {1}",
+        apps.display(),
+        builder.name()
     ))?;
     // The image already has the packages that the tutorial's Dockerfile installs.
     build(
@@ -68,17 +70,9 @@ fn start_mirror(bed: &Bed) -> Result<Registry> {
         "python:3.13-slim",
         "FROM debian/flask\nRUN echo '#!/bin/sh' >/bin/pip && chmod +x /bin/pip",
     )?;
-    for (image, dockerfile) in [
-        (
-            "library/postgres:17",
-            "FROM notes/postgres:1\nENV PGHOST=/tmp".to_owned(),
-        ),
-        ("library/nginx:1.29-alpine", nginx(80)),
-        ("nginxinc/nginx-unprivileged:1.29-alpine", nginx(8080)),
-    ] {
-        build(builder, image, &dockerfile)?;
-        registry.push(builder, image)?;
-    }
+    let postgres = "library/postgres:17";
+    build(builder, postgres, "FROM notes/postgres:1\nENV PGHOST=/tmp")?;
+    registry.push(builder, postgres)?;
     bed.on_all(|host| {
         host.put(
             "/etc/docker/daemon.json",
@@ -87,6 +81,20 @@ fn start_mirror(bed: &Bed) -> Result<Registry> {
         host.sh("systemctl restart docker").map(drop)
     })?;
     Ok(registry)
+}
+
+/// Adds the README's images to the mirror.
+fn push_nginx(mirror: &Registry, builder: &Host) -> Result<()> {
+    let archive = rootfs::build("apps")?.join("apps/nginx.tar");
+    builder.sh(&format!("docker import {} debian/nginx", archive.display()))?;
+    for (image, port) in [
+        ("library/nginx:1.29-alpine", 80),
+        ("nginxinc/nginx-unprivileged:1.29-alpine", 8080),
+    ] {
+        build(builder, image, &nginx(port))?;
+        mirror.push(builder, image)?;
+    }
+    Ok(())
 }
 
 fn nginx(port: u16) -> String {
