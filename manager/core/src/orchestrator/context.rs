@@ -156,12 +156,22 @@ impl<'a> ServiceContext<'a> {
         rollout_state(self.service) == RolloutState::Paused
     }
 
-    /// Returns whether failures have paused the service's update.
-    pub fn has_failed_update(&self) -> bool {
+    /// Returns whether failures have paused the service's [risky rollout](Self::risky_rollout).
+    pub fn has_failed_rollout(&self) -> bool {
         self.is_paused()
             && self
-                .unfinished_update()
-                .is_some_and(|update| update.reason.as_ref().is_some_and(Reason::is_rollout_failure))
+                .risky_rollout()
+                .is_some_and(|rollout| rollout.reason.as_ref().is_some_and(Reason::is_rollout_failure))
+    }
+
+    /// Returns the running or paused rollout if it is an update, or a rollback that leaves the good template. The earlier
+    /// version may no longer work, as after a change of the schema.
+    pub fn risky_rollout(&self) -> Option<&'a Rollout> {
+        let leaves_good = || self.service.good_revision.is_some() && self.has_new_template();
+        self.service.rollout.as_ref().filter(|rollout| {
+            rollout.state != RolloutState::Completed
+                && (rollout.direction == RolloutDirection::Update || leaves_good())
+        })
     }
 
     /// Returns the service's rollout if it is a running or paused update.

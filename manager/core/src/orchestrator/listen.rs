@@ -30,7 +30,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{DEFAULT_PROGRESS_DEADLINE_MS, FailureAction};
 
 use super::context::ServiceContext;
-use super::probation;
+use super::probation::{self, was_never_good};
 use crate::draft::Draft;
 use crate::ports;
 use crate::state::State;
@@ -102,8 +102,9 @@ fn awaited_ports(
         let good = scope.state.revision(scope.service.good_revision?)?;
         let (good, used) = with_ports(good.as_ref())?;
         // A version that worked earlier may have needed fewer ports, so only the targets that the good one uses count for it.
-        (was_never_good(scope, revision) || (!ports.is_empty() && ports.is_subset(&used)))
-            .then_some((good, used))
+        (was_never_good(scope.state, scope.service, revision)
+            || (!ports.is_empty() && ports.is_subset(&used)))
+        .then_some((good, used))
     };
     let known = of_replaced.or_else(|| with_ports(revision)).or_else(of_good);
     let Some((model, used)) = known else {
@@ -129,18 +130,6 @@ fn awaited_ports(
     })
 }
 
-/// Returns whether the template of `revision` was first deployed after the good revision, or was skipped before it.
-fn was_never_good(scope: &ServiceContext<'_>, revision: &Revision) -> bool {
-    let good = scope
-        .service
-        .good_revision
-        .and_then(|id| scope.state.revision(id));
-    let good_number = good.map_or(0, |good| good.number);
-    let mut revisions = scope.state.revisions_of(scope.service.id);
-    scope.service.skipped_templates.contains(&revision.digest)
-        || revisions.all(|stored| stored.digest != revision.digest || stored.number > good_number)
-}
-
 /// Stores in `service` what later tasks need to know when the desired revision becomes good: its ports, because its tasks may
 /// be deleted, and the templates that never worked.
 pub(super) fn record_good_revision(scope: &ServiceContext<'_>, service: &mut Service) {
@@ -148,8 +137,9 @@ pub(super) fn record_good_revision(scope: &ServiceContext<'_>, service: &mut Ser
         return;
     }
     service.good_ports = listening(scope, scope.desired).map(Vec::from_iter);
-    let skipped = (scope.state.revisions_of(service.id))
-        .filter(|stored| stored.digest != scope.desired.digest && was_never_good(scope, stored));
+    let skipped = (scope.state.revisions_of(service.id)).filter(|stored| {
+        stored.digest != scope.desired.digest && was_never_good(scope.state, scope.service, stored)
+    });
     service.skipped_templates = Vec::from_iter(BTreeSet::from_iter(skipped.map(|stored| stored.digest)));
 }
 

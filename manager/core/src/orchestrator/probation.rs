@@ -5,7 +5,7 @@
 //! good revision has already proved itself, and is never on probation.
 
 use shoal_proto::id::RevisionId;
-use shoal_proto::object::service::Service;
+use shoal_proto::object::service::{Revision, Service};
 use shoal_proto::object::task::Task;
 
 use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
@@ -60,6 +60,15 @@ pub(super) fn is_good(state: &State, service: &Service, revision: RevisionId) ->
     service
         .good_revision
         .is_some_and(|good| is_same_template(state, good, revision))
+}
+
+/// Returns whether the template of `revision` was first deployed after the good revision, or was skipped before it.
+pub(crate) fn was_never_good(state: &State, service: &Service, revision: &Revision) -> bool {
+    let good = service.good_revision.and_then(|id| state.revision(id));
+    let good_number = good.map_or(0, |good| good.number);
+    let mut revisions = state.revisions_of(service.id);
+    service.skipped_templates.contains(&revision.digest)
+        || revisions.all(|stored| stored.digest != revision.digest || stored.number > good_number)
 }
 
 fn is_same_template(state: &State, one: RevisionId, other: RevisionId) -> bool {

@@ -238,7 +238,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         {
             return Some(self.revision_for(last));
         }
-        let is_failing = scope.has_failed_update() || self.plan.held.is_some();
+        let is_failing = scope.has_failed_rollout() || self.plan.held.is_some();
         let is_waiting = || super::depends::blocks_update(scope.state, scope.service);
         let revision = scope
             .revision_before_update()

@@ -77,9 +77,9 @@ pub(in crate::orchestrator) fn is_on_probation(
     })
 }
 
-/// Returns the slots in which a failed update has started a task beside one that still serves.
+/// Returns the slots in which a failed rollout has started a task beside one that still serves.
 pub(super) fn withdrawn_after_failure(scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> BTreeSet<SlotKey> {
-    if !scope.has_failed_update() {
+    if !scope.has_failed_rollout() {
         return BTreeSet::new();
     }
     let started = handovers(scope, slots).filter(|(_, next)| next.plan.desired != DesiredState::Ready);

@@ -12,7 +12,8 @@
 //!        new                           ├─ monitor period ─ complete
 //! ```
 //!
-//! Without a health check, every old task stays as long as that of `web.1`. A rollback waits for nothing.
+//! Without a health check, every old task stays as long as that of `web.1`. A rollback has this pace too, unless it
+//! returns to the good template, as an automatic one does.
 
 use std::sync::Arc;
 
@@ -58,7 +59,7 @@ fn has_outlasted(scope: &ServiceContext<'_>, task: &Task, now: Timestamp) -> boo
 }
 
 fn is_on_trial(scope: &ServiceContext<'_>) -> bool {
-    scope.unfinished_update().is_some() && scope.has_new_template()
+    scope.risky_rollout().is_some() && scope.has_new_template()
 }
 
 /// Returns the end of the monitor period of a task that serves with the desired template.
