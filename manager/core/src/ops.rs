@@ -170,6 +170,7 @@ impl From<ReviseError> for PlanError {
             | ReviseError::NoPreviousRevision(_)
             | ReviseError::SameTemplate { .. }
             | ReviseError::OnlyRestarted(_)
+            | ReviseError::NeverWorked { .. }
             | ReviseError::RolloutAction(_)
             | ReviseError::Release(_)
             | ReviseError::Job(_)

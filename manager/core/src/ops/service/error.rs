@@ -68,6 +68,11 @@ pub enum ReviseError {
          `shoal service history {0}` with --to"
     )]
     OnlyRestarted(String),
+    #[error(
+        "the previous revision of service {name}, {number}, failed or was replaced before it had proved itself: choose a \
+         revision from `shoal service history {name}` with --to"
+    )]
+    NeverWorked { name: String, number: u64 },
     /// The `depends_on` list is invalid.
     #[error(transparent)]
     Dependency(#[from] DependencyError),

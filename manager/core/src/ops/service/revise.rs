@@ -33,6 +33,7 @@ use crate::ids::IdSource;
 use crate::images;
 use crate::old_data::keep_unset_order;
 use crate::orchestrator::depends::has_run;
+use crate::orchestrator::probation::was_never_good;
 use crate::orchestrator::release::switch::end_for_rollback;
 use crate::orchestrator::update::new_rollout;
 use crate::ports::{self, PortRollback};
@@ -411,7 +412,7 @@ pub(super) fn new_revision(
 }
 
 /// Returns the target of a rollback: revision number `to`, or the default target. Fails if it does not exist
-/// or has the current template.
+/// or has the current template, or if a version that never worked would replace one that did.
 fn rollback_target(state: &State, service: &Service, to: Option<u64>) -> Result<Revision, ReviseError> {
     let name = || service.name.clone();
     let older = match to {
@@ -432,6 +433,14 @@ fn rollback_target(state: &State, service: &Service, to: Option<u64>) -> Result<
     }
     if to.is_none() && would_only_undo_a_restart(state, service, older) {
         return Err(ReviseError::OnlyRestarted(name()));
+    }
+    // The old set of a release serves, although it may not have been marked good.
+    let is_proven = service.good_revision.is_some() && service.old_set_revision().is_none();
+    if to.is_none() && is_proven && was_never_good(state, service, older) {
+        return Err(ReviseError::NeverWorked {
+            name: name(),
+            number: older.number,
+        });
     }
     Ok(Revision::clone(older))
 }
