@@ -30,6 +30,22 @@ volumes: {data: {}}
 ";
 
 #[test]
+fn crashed_task_gets_no_requests_without_a_quorum() -> Result<()> {
+    let cluster = Cluster::new(2, 1)?;
+    let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
+    cluster.ok("service create --name web --mode global -p 8080:8000 --no-resolve-image shoal/web:1")?;
+    let running = cluster.wait_running("web", 2, TIMEOUT)?;
+    manager.sh("systemctl stop shoal-manager")?;
+    worker.sh(&format!("docker kill {}", running[1].container))?;
+    let requests = format!(
+        "for i in 1 2 3 4 5 6; do curl -sf --max-time 1 http://{}:8080/ || exit; done",
+        manager.address()
+    );
+    manager.wait_sh("h1 to avoid the task on h2", TIMEOUT, &requests)?;
+    Ok(())
+}
+
+#[test]
 fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let manager = cluster.bed.host(1);

@@ -31,12 +31,12 @@ use tokio::sync::watch;
 use crate::channel::send_if_changed;
 use crate::network::model::mtu::encrypted_mtu;
 use crate::network::model::naming;
-use crate::network::model::view::{self, Peer, View};
+use crate::network::model::view::{self, EndedTasks, Peer, View};
 use crate::network::util::lock;
 pub use faults::{BlockedConnections, BrokenPaths};
 use faults::{FaultTimers, FirewallBlocks, broken_paths};
 use history::ProbeHistory;
-use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
+use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN, read_ended_tasks, write_ended_tasks};
 
 /// Interval between probe rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,6 +84,9 @@ struct ProbeState {
     history: Mutex<ProbeHistory>,
     timers: Mutex<FaultTimers>,
     blocks: Mutex<FirewallBlocks>,
+    /// The ended tasks that this node reports in its replies, and those from the peers' replies.
+    own_ended: Mutex<BTreeSet<Ipv4Addr>>,
+    peers_ended: Mutex<EndedTasks>,
     broken: watch::Sender<BrokenPaths>,
     started: Instant,
     problem: Mutex<Option<String>>,
@@ -96,6 +99,8 @@ impl Default for Probes {
             history: Mutex::default(),
             timers: Mutex::default(),
             blocks: Mutex::default(),
+            own_ended: Mutex::default(),
+            peers_ended: Mutex::default(),
             broken: watch::Sender::default(),
             started: Instant::now(),
             problem: Mutex::default(),
@@ -228,6 +233,11 @@ impl Probes {
         lock(&self.0.blocks).own = blocked;
     }
 
+    /// Records the addresses of this node's tasks that have ended while the managers list them as ready.
+    pub fn set_ended_tasks(&self, addresses: BTreeSet<Ipv4Addr>) {
+        *lock(&self.0.own_ended) = addresses;
+    }
+
     /// Sends and answers probes until the future is dropped. Retries if the port is in use.
     pub async fn run(&self) {
         self.run_at(SocketAddr::from((Ipv4Addr::UNSPECIFIED, PROBE_PORT)))
@@ -293,6 +303,8 @@ impl Probes {
         lock(&self.0.timers).update(&results, now_us);
         let mut broken = broken_paths(&results, &lock(&self.0.timers), now_us);
         lock(&self.0.blocks).update(&peers.nodes.keys().copied().collect(), now_us, &mut broken);
+        lock(&self.0.peers_ended).retain(|id, ended| peers.nodes.contains_key(id) && !ended.is_empty());
+        broken.ended.clone_from(&lock(&self.0.peers_ended));
         send_if_changed(&self.0.broken, broken);
         for (id, peer) in peers_for_round(peers, round) {
             for (path, address, len) in peer.probes(peers.tunnel_mtu, round) {
@@ -307,7 +319,9 @@ impl Probes {
     async fn handle_packet(&self, socket: &UdpSocket, bytes: &[u8], from: SocketAddr) {
         match ProbePacket::parse(bytes) {
             Some(ProbePacket::Request(number)) => {
-                let reply = ProbePacket::Reply(number, lock(&self.0.blocks).own.inbound).encode(bytes.len());
+                let mut reply =
+                    ProbePacket::Reply(number, lock(&self.0.blocks).own.inbound).encode(bytes.len());
+                write_ended_tasks(&mut reply, &lock(&self.0.own_ended));
                 // A send error is ignored, because the peer will probe again.
                 socket.send_to(&reply, from).await.ok();
             }
@@ -315,6 +329,7 @@ impl Probes {
                 let Some(peer) = self.history().record_reply(number, self.now_us()) else {
                     return;
                 };
+                lock(&self.0.peers_ended).extend(read_ended_tasks(bytes).map(|ended| (peer, ended)));
                 let blocking = &mut lock(&self.0.blocks).peers;
                 match is_blocked {
                     true => blocking.insert(peer),

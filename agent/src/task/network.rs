@@ -26,7 +26,7 @@ use crate::network::model::conflicts::{Conflicts, ProtectedAddresses};
 use crate::network::model::repairs::Repair;
 use crate::network::model::routed::RoutedServices;
 use crate::network::model::view::{
-    SparedTasks, TrafficEncryption, View, avoid_unreachable, with_local_readiness,
+    SparedTasks, TrafficEncryption, View, avoid_unreachable, ended_addresses, with_local_readiness,
 };
 use crate::network::probe::{BrokenPaths, ProbeTargets, Probes};
 use crate::network::reconciler::{
@@ -187,6 +187,8 @@ impl NodeNetwork {
         let index = local.assignments.index.index;
         let mut accepting_tasks = accepting_tasks(local);
         accepting_tasks.retain(|task| view.endpoints.contains_key(task));
+        let has_ended = |task| (local.records.get(&task)).is_some_and(|it| it.status.state.is_terminal());
+        self.probes.set_ended_tasks(ended_addresses(view, has_ended));
         let protected = self.reconcile_status.borrow().protected.clone();
         let inputs = NetworkInputs {
             view: Arc::clone(view),
@@ -234,7 +236,12 @@ impl NodeNetwork {
         self.ipv6_problem = self.ipv6.problem(&inputs.view);
         let mut view = with_local_readiness(&inputs.view, |task| inputs.accepting_tasks.contains(&task));
         let broken = &inputs.broken_paths;
-        self.spared = Arc::new(avoid_unreachable(&mut view, &broken.paths, &broken.lasting));
+        self.spared = Arc::new(avoid_unreachable(
+            &mut view,
+            &broken.paths,
+            &broken.lasting,
+            &broken.ended,
+        ));
         let view = Arc::new(self.ipv6.restrict(view));
         let conflicts = Conflicts::find(&view, &inputs.protected.clone().unwrap_or_default());
         let mut enabled = Arc::clone(&view);

@@ -204,23 +204,40 @@ pub fn with_local_readiness(view: &View, accepts_connections: impl Fn(TaskId) ->
 /// Tasks that get no new connections from this node but keep their UDP flows, each with its endpoint from before.
 pub type SparedTasks = BTreeMap<TaskId, Endpoint>;
 
-/// Marks the tasks behind a broken path as not ready, if their replica set has a ready task that this node can reach.
-/// Otherwise they stay, because a peer whose agent is stopped responds to no probe, but still serves.
+/// The addresses of the tasks that have ended while the managers list them as ready, by node.
+pub type EndedTasks = BTreeMap<NodeId, BTreeSet<Ipv4Addr>>;
+
+/// Returns the addresses of this node's ready endpoints whose tasks have ended.
+pub fn ended_addresses(view: &View, has_ended: impl Fn(TaskId) -> bool) -> BTreeSet<Ipv4Addr> {
+    let ended = local_endpoints(view).filter(|(task, endpoint)| is_ready(endpoint) && has_ended(*task));
+    ended
+        .filter_map(|(_, endpoint)| endpoint.addresses.values().next().copied())
+        .collect()
+}
+
+/// Marks the tasks that have ended or are behind a broken path as not ready, if their replica set has a ready task that this
+/// node can reach. Otherwise they stay, because a peer whose agent is stopped responds to no probe, but still serves.
 ///
-/// Returns the marked tasks, except those on the peers with a `lasting` fault.
+/// Returns the marked tasks, except the ended ones and those on the peers with a `lasting` fault.
 pub fn avoid_unreachable(
     view: &mut View,
     broken: &BTreeSet<(NodeId, TunnelKind)>,
     lasting: &BTreeSet<NodeId>,
+    ended: &EndedTasks,
 ) -> SparedTasks {
     let mut spared = SparedTasks::new();
-    if broken.is_empty() {
+    if broken.is_empty() && ended.is_empty() {
         return spared;
     }
+    let has_ended = |endpoint: &Endpoint| {
+        let mut addresses = endpoint.addresses.values();
+        (ended.get(&endpoint.node)).is_some_and(|ended| addresses.any(|address| ended.contains(address)))
+    };
     let ready = view.endpoints.iter().filter(|(_, endpoint)| is_ready(endpoint));
     let (unreachable, reachable): (Vec<_>, Vec<_>) = ready.partition(|(_, endpoint)| {
         let mut networks = endpoint.addresses.keys();
-        networks.any(|network| broken.contains(&(endpoint.node, tunnel_for(view, *network))))
+        has_ended(endpoint)
+            || networks.any(|network| broken.contains(&(endpoint.node, tunnel_for(view, *network))))
     });
     let replica_set = |endpoint: &Endpoint| (endpoint.service, role(endpoint));
     let served: BTreeSet<_> = reachable
@@ -236,7 +253,7 @@ pub fn avoid_unreachable(
         .iter_mut()
         .filter(|(task, _)| avoided.contains(task))
     {
-        if !lasting.contains(&endpoint.node) {
+        if !lasting.contains(&endpoint.node) && !has_ended(endpoint) {
             spared.insert(*task, endpoint.clone());
         }
         withdraw(endpoint);
@@ -253,8 +270,25 @@ fn withdraw(endpoint: &mut Endpoint) {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{EndpointState, TunnelKind, avoid_unreachable, is_ready};
+    use super::{EndedTasks, EndpointState, TunnelKind, avoid_unreachable, ended_addresses, is_ready};
     use crate::network::testing::{node, put_task, view};
+
+    #[test]
+    fn task_that_its_node_reports_as_ended_gets_no_connection() {
+        let view_of = |local| {
+            let mut cluster = view(3, local);
+            for (task, node) in [(1, 2), (2, 3)] {
+                put_task(&mut cluster, (task, 1, 1, node), EndpointState::Ready);
+            }
+            cluster
+        };
+        let ended = EndedTasks::from([(node(2), ended_addresses(&view_of(2), |_| true))]);
+        let mut cluster = view_of(1);
+        let spared = avoid_unreachable(&mut cluster, &BTreeSet::new(), &BTreeSet::new(), &ended);
+        let ready = cluster.endpoints.into_values().filter(is_ready);
+        assert_eq!(Vec::from_iter(ready.map(|endpoint| endpoint.node)), [node(3)]);
+        assert!(spared.is_empty());
+    }
 
     #[test]
     fn unreachable_tasks_are_avoided_while_their_service_has_others() {
@@ -264,7 +298,12 @@ mod tests {
                 put_task(&mut cluster, (task, service, 1, node), EndpointState::Ready);
             }
             let broken = broken.iter().map(|(number, tunnel)| (node(*number), *tunnel));
-            avoid_unreachable(&mut cluster, &broken.collect(), &BTreeSet::new());
+            avoid_unreachable(
+                &mut cluster,
+                &broken.collect(),
+                &BTreeSet::new(),
+                &EndedTasks::new(),
+            );
             let ready = cluster.endpoints.into_values().filter(is_ready);
             ready.filter_map(|endpoint| endpoint.slot).collect::<Vec<_>>()
         };

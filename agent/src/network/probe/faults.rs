@@ -9,6 +9,7 @@ use shoal_proto::id::NodeId;
 use shoal_proto::net::probe::{ConnectivityProblem, PATH_FAULTS_MAX, PathFault, Reachability};
 
 use crate::network::model::TunnelKind;
+use crate::network::model::view::EndedTasks;
 
 /// How long a path must be broken before it is reported.
 const BREAK_DELAY_US: u64 = 10_000_000;
@@ -22,6 +23,8 @@ pub struct BrokenPaths {
     pub paths: BTreeSet<(NodeId, TunnelKind)>,
     /// The peers with a lasting fault.
     pub lasting: BTreeSet<NodeId>,
+    /// The addresses of the tasks that each peer has reported as ended.
+    pub ended: EndedTasks,
 }
 
 pub(super) fn broken_paths(results: &[Reachability], timers: &FaultTimers, now_us: u64) -> BrokenPaths {
@@ -36,6 +39,7 @@ pub(super) fn broken_paths(results: &[Reachability], timers: &FaultTimers, now_u
     BrokenPaths {
         paths: broken.map(|(node, tunnel, _)| (node, tunnel)).collect(),
         lasting: timers.all_lasting(now_us).map(|fault| fault.node).collect(),
+        ended: EndedTasks::new(),
     }
 }
 

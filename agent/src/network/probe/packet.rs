@@ -1,4 +1,10 @@
 //! Wire format of the probes between agents. A reply has the same sequence number and length as its request.
+//!
+//! Beyond the length of a small probe, a reply holds the addresses of the sender's *ended tasks*: those that the
+//! managers still list as ready. Without a quorum, the peers have no other way to learn of a crash.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 /// Prefix of every packet. It also identifies the format version.
 const MAGIC: [u8; 8] = *b"shoal-p1";
@@ -45,9 +51,40 @@ impl ProbePacket {
     }
 }
 
+/// Writes as many addresses of ended tasks as fit into an encoded reply.
+pub(super) fn write_ended_tasks(reply: &mut [u8], addresses: &BTreeSet<Ipv4Addr>) {
+    let (places, _) = reply.get_mut(SMALL_LEN..).unwrap_or_default().as_chunks_mut();
+    for (place, address) in places.iter_mut().zip(addresses) {
+        *place = address.octets();
+    }
+}
+
+/// Returns the addresses of the ended tasks in a reply, or `None` if it is small.
+pub(super) fn read_ended_tasks(reply: &[u8]) -> Option<BTreeSet<Ipv4Addr>> {
+    let (places, _) = reply.get(SMALL_LEN..)?.as_chunks::<4>();
+    let addresses = places.iter().map(|octets| Ipv4Addr::from(*octets));
+    (!places.is_empty()).then(|| {
+        addresses
+            .take_while(|address| !address.is_unspecified())
+            .collect()
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{ProbePacket, SMALL_LEN};
+    use super::{BTreeSet, Ipv4Addr, ProbePacket, SMALL_LEN, read_ended_tasks, write_ended_tasks};
+
+    #[test]
+    fn reply_lists_the_ended_tasks_that_fit() {
+        let ended = BTreeSet::from([1, 2, 3].map(|n| Ipv4Addr::new(10, 0, 0, n)));
+        for (len, count) in [(SMALL_LEN, None), (SMALL_LEN + 9, Some(2)), (1_400, Some(3))] {
+            let mut reply = ProbePacket::Reply(1, false).encode(len);
+            write_ended_tasks(&mut reply, &ended);
+            let expected = count.map(|count| ended.iter().copied().take(count).collect());
+            assert_eq!(read_ended_tasks(&reply), expected);
+            assert_eq!(ProbePacket::parse(&reply), Some(ProbePacket::Reply(1, false)));
+        }
+    }
 
     #[test]
     fn packets_round_trip() {

@@ -22,7 +22,7 @@ use crate::network::kernel::fake::FakeKernel;
 use crate::network::kernel::features::KernelFeature;
 use crate::network::kernel::{KernelEvent, KernelObject, StaleFlows};
 use crate::network::model::naming;
-use crate::network::model::view::{EndpointState, View, avoid_unreachable, with_local_readiness};
+use crate::network::model::view::{EndedTasks, EndpointState, View, avoid_unreachable, with_local_readiness};
 use crate::network::model::{ObservedNetworkState, TunnelKind};
 use crate::network::reconciler::desired::desired;
 use crate::network::reconciler::diff::diff;
@@ -341,7 +341,7 @@ async fn only_a_lasting_fault_moves_the_flows_of_an_avoided_task() {
     ];
     for (index, (lasting, drained)) in (2_u64..).zip(steps) {
         let mut cluster = with_tasks(2);
-        let spared = avoid_unreachable(&mut cluster, &broken, &lasting);
+        let spared = avoid_unreachable(&mut cluster, &broken, &lasting, &EndedTasks::new());
         scenario.reconciler.set_target(NetworkTarget::Apply {
             view: Arc::new(cluster.clone()),
             index,
