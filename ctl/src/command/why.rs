@@ -278,13 +278,13 @@ mod tests {
         let expected = [
             "service web: 0 of 2 tasks running",
             "  web has been down for 9 s: crashed 3 times (task ended with exit code 1)",
-            "  the update is paused: 2 of 2 slots failed: as above",
+            "  the update is paused: 2 of 2 slots failed",
             "",
             "TASK           NODE     STATE   REASON",
             "web.1, web.2   h1, h2   ready   as above",
             "",
             "History:",
-            "  1970-01-01T00:00:01Z  update paused: as above",
+            "  1970-01-01T00:00:01Z  update paused",
         ];
         assert_eq!(Vec::from_iter(render_text(&explanation).lines()), expected);
         assert_eq!(to_json(&explanation)["Issues"][1]["Reason"], reason);

@@ -32,7 +32,7 @@ use crate::object::job::{JobRun, JobRuns, JobStatus};
 use crate::object::registry::{Registry, ServiceCredential, registry_of};
 use crate::object::release::Release;
 use crate::object::target::EarlierPorts;
-use crate::object::update::Rollout;
+use crate::object::update::{Rollout, RolloutDirection, RolloutState};
 use crate::spec::dependency::Dependency;
 use crate::spec::docker_api::DockerWrite;
 use crate::time::Timestamp;
@@ -171,6 +171,19 @@ impl Service {
         // During a release, the old set is the target even if an earlier revision was the last to be marked good.
         let good = self.old_set_revision().or(self.good_revision);
         good.filter(|id| differs(*id)).or(self.previous_revision)
+    }
+
+    /// Returns whether a rollback is paused with failures of its own.
+    pub fn has_failed_rollback(&self) -> bool {
+        self.rollout.as_ref().is_some_and(|rollout| {
+            (rollout.direction, rollout.state) == (RolloutDirection::Rollback, RolloutState::Paused)
+                && rollout.failed_slots > 0
+        })
+    }
+
+    /// Returns whether a failed rollback began at the good revision, to which another rollback would return.
+    pub fn has_failed_to_leave_good_revision(&self) -> bool {
+        self.has_failed_rollback() && self.rollout.as_ref().map(|rollout| rollout.from) == self.good_revision
     }
 
     /// Returns the revision that the abort of a rolling update restores: the last good one if it `differs`, or else

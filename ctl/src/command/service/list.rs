@@ -92,6 +92,9 @@ async fn read_history(cluster: &mut ClusterClient, service: &str) -> anyhow::Res
 fn revision_state(row: &ServiceRow, revision: RevisionId) -> String {
     let service = &row.service;
     if revision == service.revision {
+        if service.has_failed_rollback() {
+            return "current: failed".to_owned();
+        }
         let release = row.release_status();
         return release.map_or_else(|| "current".to_owned(), |release| format!("current: {release}"));
     }
@@ -105,6 +108,7 @@ fn revision_state(row: &ServiceRow, revision: RevisionId) -> String {
     let state = match (rollout.direction, &rollout.reason) {
         // During a canary or blue-green release, the old revision's tasks run alongside the new ones.
         _ if service.unpromoted_release().is_some() => "live",
+        _ if service.has_failed_to_leave_good_revision() => "last good",
         (RolloutDirection::Rollback, Some(Reason::TooManyFailures { .. })) => "failed",
         _ if service.release.is_some() => "standby",
         (RolloutDirection::Rollback, _) => "rolled back",

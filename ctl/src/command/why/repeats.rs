@@ -31,10 +31,14 @@ impl PrintedReasons {
         shortened
     }
 
-    /// Like [`Self::shorten`], but always keeps the text before the first colon, which names a fact or an event.
+    /// Like [`Self::shorten`], but drops a repeated reason, and keeps the text before the first colon, which names a
+    /// fact or an event.
     pub(super) fn shorten_detail(&mut self, line: &str) -> String {
         match line.split_once(": ") {
-            Some((head, reason)) => format!("{}: {}", escape::line(head), self.shorten(reason)),
+            Some((head, reason)) => {
+                let line = format!("{}: {}", escape::line(head), self.shorten(reason));
+                line.trim_end_matches(": as above").to_owned()
+            }
             None => escape::line(line),
         }
     }

@@ -72,8 +72,8 @@ pub struct Progress {
     pub changing: Vec<ChangingTask>,
     /// The slots that the latest rollout has replaced.
     pub replaced: BTreeSet<SlotKey>,
-    /// Whether the rollout is waiting out the delay between two batches.
-    pub is_between_batches: bool,
+    /// The wait between two batches of the rollout.
+    pub batch_wait: Option<&'static str>,
     /// The managers' reason why the update starts no further slot.
     pub update_wait: Option<String>,
     /// The reason for waiting although the tasks run.
@@ -249,7 +249,18 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         replaced: latest
             .map(|rollout| changing::replaced_slots(rollout, tasks))
             .unwrap_or_default(),
-        is_between_batches: rollout.is_some_and(|rollout| rollout.batch_done_at.is_some()),
+        batch_wait: rollout
+            .filter(|rollout| rollout.batch_done_at.is_some())
+            .map(|rollout| {
+                let policy = match rollout.direction {
+                    RolloutDirection::Update => &row.service.settings.update,
+                    RolloutDirection::Rollback => &row.service.settings.rollback,
+                };
+                match policy.delay_ms {
+                    0 => "monitoring the first batch before the next one starts",
+                    _ => "waiting for the delay between batches",
+                }
+            }),
         update_wait: rollout
             .filter(|it| (it.direction, it.state) == (RolloutDirection::Update, RolloutState::Running))
             .and_then(|rollout| Some(rollout.reason.as_ref()?.to_string())),
@@ -425,6 +436,10 @@ fn describe_state(row: &ServiceRow, progress: ServiceProgress, tasks: &[TaskRow]
     match progress.state {
         Convergence::InProgress => ProgressState::InProgress,
         Convergence::Converged => ProgressState::Converged,
+        Convergence::Paused if service.has_failed_to_leave_good_revision() => ProgressState::Paused(format!(
+            "{reason}; to return to the version that worked, run `shoal service rollback {}`",
+            service.name
+        )),
         Convergence::Paused => ProgressState::Paused(reason),
         Convergence::RolledBack => ProgressState::RolledBack(reason),
         Convergence::Blocked => {

@@ -93,6 +93,7 @@ impl ExplainContext<'_> {
         explanation
             .fixes
             .extend(rollback_fix(service, state, late_failure.is_some()));
+        explanation.fixes.extend(return_fix(service));
         explanation.fixes.extend(min_available_fix(self, service));
         Some(explanation)
     }
@@ -181,6 +182,15 @@ fn rollback_fix(service: &Service, health: HealthState, has_failed_later: bool) 
     })
 }
 
+/// Suggests returning to the good revision after a rollback away from it has failed.
+fn return_fix(service: &Service) -> Option<Fix> {
+    service.has_failed_to_leave_good_revision().then(|| Fix {
+        changes: Vec::new(),
+        description: "return to the version that worked before the rollback".to_owned(),
+        commands: vec![format!("shoal service rollback {}", service.name)],
+    })
+}
+
 /// Suggests lowering `min_available` if it holds back an update or a move.
 fn min_available_fix(ctx: &ExplainContext<'_>, service: &Service) -> Option<Fix> {
     let mut tasks = ctx.state.tasks_of_service(service.id);
@@ -231,6 +241,13 @@ fn describe_rollout(ctx: &ExplainContext<'_>, rollout: &Rollout) -> String {
     let mut line = format!("the {} is {state}", ctx.rollout_name(rollout));
     if rollout.failed_slots > 0 {
         line += &format!(" with {}", text::count(rollout.failed_slots, "failed slot"));
+    }
+    // A paused rollback holds its own failure. Any other holds that of the update that it undoes.
+    if rollout.direction == RolloutDirection::Rollback
+        && rollout.state != RolloutState::Paused
+        && rollout.reason.as_ref().is_some_and(Reason::is_rollout_failure)
+    {
+        line += "; the update had failed";
     }
     line += &text::because(ctx.state, rollout.reason.as_ref());
     if let Some(reason) = &rollout.stop_first {

@@ -12,6 +12,7 @@ use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::RolloutState;
 
 use super::StatusEvaluator;
+use super::slot::INTERRUPTION_MAX_MS;
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::job;
 use crate::orchestrator::slot::{live_tasks, tasks_by_slot};
@@ -88,6 +89,10 @@ impl StatusEvaluator<'_> {
             (Some(job), None) => self.job_health(job, &slot_health),
             (None, _) => {
                 let health = self.combined_health(&scope, &slot_health, (available, canaries), desired);
+                let health = match health.state {
+                    Updating if available + canaries == 0 => self.overdue_start(&tasks).unwrap_or(health),
+                    _ => health,
+                };
                 self.unless_together(&scope, self.unless_unproven(health, &tasks), &tasks)
             }
         };
@@ -108,6 +113,24 @@ impl StatusEvaluator<'_> {
                 traits: running_traits(self.state, service),
             },
         }
+    }
+
+    /// Returns `down` if a task has been starting for a minute longer than its `start_period`. The time of an image pull
+    /// does not count. Only the leader knows when a task began to start.
+    fn overdue_start(&self, tasks: &[&Arc<Task>]) -> Option<Health> {
+        tasks.iter().find_map(|task| {
+            let progress = self.seen?.progress(task.id)?;
+            let check = self.state.template_of(task)?.container.health.as_ref();
+            let due_at = progress.since + check.map_or(0, |check| check.start_period_ms);
+            let is_starting = progress.state == TaskState::Starting && task.plan.desired.wants_to_run();
+            (is_starting && due_at + INTERRUPTION_MAX_MS <= self.now).then(|| {
+                let name = text::task_name(self.state, task);
+                Down.with_reason(
+                    format!("no task serves, and {name} has started but is not ready"),
+                    due_at,
+                )
+            })
+        })
     }
 
     /// Replaces `healthy` with `updating` while a task has yet to outlast a crashed one.

@@ -17,8 +17,8 @@ use crate::scheduler::volumes::task_copies;
 use crate::state::predicates::{is_lost, is_unfinished};
 use crate::text;
 
-/// The time without a task after which a slot that an update stops first counts as down.
-const INTERRUPTION_MAX_MS: u64 = 60_000;
+/// The time without a serving task after which a planned start or replacement counts as down.
+pub(super) const INTERRUPTION_MAX_MS: u64 = 60_000;
 
 impl StatusEvaluator<'_> {
     /// Returns `unknown`, with the reason, for an unfinished task whose node is down or removed. Returns

@@ -20,7 +20,7 @@ use super::{ManagerReport, ServiceStatus, StatusEvaluator, Takeover, TakeoverWai
 use crate::fixture::{Fixture, TestService, volume_mount};
 use crate::ids::IdSource;
 use crate::leader::Leader;
-use crate::seen::Seen;
+use crate::seen::{Seen, TaskProgress};
 
 fn status(fixture: &Fixture, service: ServiceId) -> ServiceStatus {
     StatusEvaluator::new(&fixture.state, fixture.now).service(fixture.state.service(service).unwrap())
@@ -595,4 +595,34 @@ fn promoted_release_lacks_standby_after_the_loss_of_its_node() {
     assert!(!lacks_standby(&fixture));
     fixture.mark_down(node);
     assert!(lacks_standby(&fixture));
+}
+
+#[test]
+fn service_is_down_if_no_task_is_ready_a_minute_after_its_start_period() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let mut template = TaskTemplate::default();
+    template.container.health.get_or_insert_default().start_period_ms = 30_000;
+    let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 1 }, template);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    let (now, session) = (fixture.now, SessionId::new(fixture.now, 1));
+    for (state, elapsed_ms, expected) in [
+        (TaskState::Preparing, 90_000, Updating),
+        (TaskState::Starting, 89_000, Updating),
+        (TaskState::Starting, 90_000, Down),
+    ] {
+        let mut seen = Seen::new(now);
+        seen.session_opened(node, session, 1, now);
+        let progress = TaskProgress {
+            node,
+            state,
+            message: String::new(),
+            since: now,
+            changed_at: now,
+        };
+        seen.set_progress(task, session, progress).unwrap();
+        let evaluator = StatusEvaluator::new(&fixture.state, now + elapsed_ms).with_sessions(Some(&seen));
+        let status = evaluator.service(fixture.state.service(web.id).unwrap());
+        assert_eq!(status.health.health.state, expected);
+    }
 }

@@ -13,7 +13,7 @@ use shoal_core::state::predicates::lost_since;
 use shoal_core::state::{ObjectKey, State, fold_name};
 use shoal_core::status::Takeover;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::object::service::Service;
+use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::wire;
 use tonic::{Code, Request, Status};
@@ -283,7 +283,11 @@ pub(super) fn derived_columns(state: &State, task: &Task, task_progress: &TaskPr
     let revision = state.revision(task.plan.revision);
     let template = revision.map(|revision| &revision.template);
     let ports = template.map(|template| template.host_ports.iter().map(Into::into).collect());
-    let node = task.plan.node.and_then(|id| state.node(id));
+    // A global service's task is named after its node even while it is pending.
+    let node = match task.plan.slot {
+        SlotKey::Node(id) => state.node(id),
+        SlotKey::Number(_) => task.plan.node.and_then(|id| state.node(id)),
+    };
     let takeover = Takeover::by(state, task);
     let takeover_wait = takeover.as_ref().and_then(|takeover| takeover.wait.as_ref());
 

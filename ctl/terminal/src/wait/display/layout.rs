@@ -113,7 +113,7 @@ fn stage(progress: &Progress) -> Option<String> {
         ProgressState::Blocked(blocker) => blocker.as_str(),
         ProgressState::Paused(_) => "paused",
         ProgressState::Failed(_) => "failed",
-        ProgressState::InProgress if progress.is_between_batches => "waiting for the delay between batches",
+        ProgressState::InProgress if let Some(wait) = progress.batch_wait => wait,
         _ => return progress.stage(),
     };
     Some(escape::line(text))

@@ -97,9 +97,7 @@ fn service_wait(progress: &Progress) -> Option<String> {
         ProgressState::Blocked(blocker) if progress.changing.is_empty() && progress.update_wait.is_none() => {
             Some(escape::line(blocker))
         }
-        ProgressState::InProgress if progress.is_between_batches && progress.stage().is_none() => {
-            Some("waiting for the delay between batches".to_owned())
-        }
+        ProgressState::InProgress if progress.stage().is_none() => progress.batch_wait.map(str::to_owned),
         _ => progress.stage(),
     }
 }

@@ -150,11 +150,16 @@ impl Progress {
         Some(format!("monitoring for failures, {seconds} s left"))
     }
 
-    /// Formats one line with the slot count, the stage and up to three unsettled slots.
+    /// Formats one line with the slot count, the stage and up to three unsettled slots. Neighbours share an equal reason.
     pub fn summary(&self) -> String {
         let mut parts = vec![self.count_text()];
         parts.extend(self.stage());
-        parts.extend(self.slot_summaries());
+        let slots = Vec::from_iter(self.unsettled().take(3));
+        let groups = slots.chunk_by(|slot, next| slot.has_reason() && slot.describe() == next.describe());
+        parts.extend(groups.map(|group| {
+            let names = Vec::from_iter(group.iter().map(|slot| slot.slot.as_str()));
+            format!("{} {}", names.join(", "), group[0].describe())
+        }));
         short_digests(&format!("{}: {}", self.title(), parts.join("; ")))
     }
 }
