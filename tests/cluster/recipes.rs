@@ -196,6 +196,8 @@ struct Team {
 impl Team {
     /// Gives the workstation the tutorial's application, and a context like that of `cluster create`.
     fn new(cluster: Cluster) -> Result<Self> {
+        // All nodes share one machine's cores, so allow for a node that is merely slow.
+        cluster.ok("cluster update --ack-timeout 20s")?;
         let token = cluster.ok("operator add me --role admin --quiet")?;
         let team = Self {
             cluster,
