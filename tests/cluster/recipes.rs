@@ -20,7 +20,7 @@ use shoal_tests::cluster::{Cluster, PORT};
 use shoal_tests::{guide, transcript};
 
 use self::github::{GitHub, STEP_START};
-use crate::exit_code::{ROLLOUT_FAILED, SUCCESS, assert_exit};
+use crate::exit_code::{FAILURE, ROLLOUT_FAILED, SUCCESS, assert_exit};
 use crate::observer::{Observer, Step, Version};
 use crate::setup::tutorial::start_mirror;
 use crate::setup::workstation;
@@ -167,6 +167,11 @@ fn failed_migration_leaves_the_old_web(team: &Team, github: &GitHub<'_>, workflo
     assert_exit(&step.output, ROLLOUT_FAILED, &["shop-staging_migrate"]);
     assert_eq!(step.final_versions(), [Some("pinned")].into());
     assert_eq!(tasks(), before);
+    // The rollback leaves staging's job at the broken image, which must not reach production.
+    assert_exit(&team.run("shoal stack rollback shop-staging")?, SUCCESS, &[]);
+    let promotion = team.run("shoal deploy --env-file production.env --images-from shop-staging")?;
+    assert_exit(&promotion, FAILURE, &["share a build but have different images"]);
+    assert_eq!(tasks()[1], before[1]);
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use anyhow::ensure;
 use shoal_client::api::{ClusterClient, ServiceRow};
 use shoal_client::exit::{Exit, ExitError};
 use shoal_compose::LoadedStack;
-use shoal_compose::build::build_for;
+use shoal_compose::build::{build_for, shared_build};
 use shoal_proto::object::grant::matches_pattern;
 use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::GitCommit;
@@ -39,7 +39,7 @@ pub(super) async fn take_images(
         rows.iter()
             .find(|row| row.service.name.eq_ignore_ascii_case(&wanted))
     };
-    let (mut taken, mut lenders) = (Vec::new(), BTreeMap::new());
+    let (mut taken, mut lenders, mut by_build) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
     for ServiceSpec { name, template, .. } in services {
         let owner = build_for(&loaded.builds, name).map(|(owner, _)| owner);
         let Some(row) = namesake(name.as_str()).or_else(|| namesake(owner?)) else {
@@ -57,6 +57,10 @@ pub(super) async fn take_images(
         let lender = cluster.service(&row.service.id.text()).await?.spec();
         if !can_take(&lender, (name.as_str(), &*template), owner.is_some())? {
             continue;
+        }
+        if let Some(build) = owner.map(|owner| shared_build(&loaded.builds, owner)) {
+            let first = by_build.entry(build).or_insert_with(|| lender.clone());
+            check_same_release(first, &lender, &source)?;
         }
         let current = running.get(name.as_str()).map(|current| &current.template);
         if let Some(current) = current.filter(|current| has_same_image(current, &lender.template)) {
@@ -83,6 +87,18 @@ pub(super) async fn take_images(
         "stack {source} has no image for these services: compare their names with `shoal stack services {source}`"
     );
     Ok((taken, commit::of_stack(cluster, &source, &lenders).await?))
+}
+
+/// Fails if a job has another image than a service of the same build. A rollback leaves a migration at the newer one.
+fn check_same_release(one: &ServiceSpec, other: &ServiceSpec, source: &str) -> anyhow::Result<()> {
+    ensure!(
+        one.settings.mode.is_job() == other.settings.mode.is_job()
+            || has_same_image(&one.template, &other.template),
+        "{} and {} share a build but have different images, as after a rollback: deploy {source} again first",
+        one.name,
+        other.name
+    );
+    Ok(())
 }
 
 /// Fails while a service has two versions, of which the newer one has not proved itself.
