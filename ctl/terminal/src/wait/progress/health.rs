@@ -64,7 +64,9 @@ pub(in crate::wait) fn hold_if_impaired(progress: &mut Progress, goal: Goal) {
             progress.is_impaired = true;
         }
         (ProgressState::InProgress | ProgressState::Blocked(_), Goal::Unchanged) => {
-            progress.is_impaired = !is_rolling && progress.release.is_none();
+            // A slow start may yet succeed, as after an interrupted first deploy.
+            let is_starting = progress.failed.is_none() && progress.slots.iter().any(|slot| slot.is_live);
+            progress.is_impaired = !is_rolling && !is_starting && progress.release.is_none();
         }
         _ => {}
     }

@@ -715,6 +715,19 @@ fn problem_holds_a_service_whose_tasks_run() {
 }
 
 #[test]
+fn unchanged_service_that_is_down_is_awaited_while_its_first_task_starts() {
+    let mut row = service(1, None);
+    row.status.health = HealthState::Down.with_reason("no task serves", Timestamp::ZERO);
+    for (live, is_impaired) in [("starting: waiting for the health check", false), ("", true)] {
+        let mut task = task(1, 1, NEW, DesiredState::Running, TaskState::Assigned);
+        task.progress = live.to_owned();
+        let mut progress = for_service(&row, &[task]);
+        super::hold_if_impaired(&mut progress, Goal::Unchanged);
+        assert_eq!(progress.is_impaired, is_impaired, "{live}");
+    }
+}
+
+#[test]
 fn failures_have_the_same_cause_unless_the_exit_code_or_the_words_differ() {
     let cause = |id, exit_code, message: &str| {
         let mut row = task(id, id as u64, NEW, DesiredState::Shutdown, TaskState::Failed);

@@ -18,7 +18,7 @@ const VALUE_BYTES_MIN: usize = 4;
 const FRAGMENT_BYTES: usize = 8;
 
 /// Words in a free-form reason, and the phrase that stands for them. The first match wins.
-const PHRASES: [(&str, &str); 14] = [
+const PHRASES: [(&str, &str); 15] = [
     (
         "refuse connections",
         "the tasks refuse the connections of their routes",
@@ -30,6 +30,7 @@ const PHRASES: [(&str, &str); 14] = [
     ("no node is eligible", "no node is suitable"),
     ("no progress for", "a task did not start in time"),
     ("has not started in", "a task did not start in time"),
+    ("but is not ready", "a task has started but is not ready"),
     ("health check", "a task failed its health check"),
     ("pull", "the image is not available"),
     ("image", "the image is not available"),
