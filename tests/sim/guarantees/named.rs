@@ -176,4 +176,5 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("global-update-passes-over-slow-host", "nodes=3 global start-first seed=28 parallelism=2 deploy:good election"),
     ("paused-update-leaves-no-node", "nodes=1 global plain volume attempts=3 stackless deploy:fails-on-one-host wait:5 deploy:wrong-constraint"),
     ("crash-in-trial-without-quorum", "nodes=1 start-first deploy:new-port-crashes wait:2 no-quorum crash:1"),
+    ("new-leader-has-a-later-clock", "nodes=3 replicas=3 volume seed=64 delay=30 tolerate=40 unexposed stackless apart unchecked deploy:crashes-late wait:2 election"),
 ];

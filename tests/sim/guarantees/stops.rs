@@ -172,15 +172,18 @@ impl Trial<'_> {
                 && new.assigned_at >= since
                 && !is_withdrawn(new)
         });
-        let (slot, began) = (successor.slot, first.unwrap_or(&successor).assigned_at);
-        let in_batch = (self.replacements.iter())
-            .filter(|(other, at)| *other != slot && *at >= since && at + policy.delay_ms > began);
+        let first = first.unwrap_or(&successor).clone();
+        let in_batch = self.replacements.iter().filter(|other| {
+            other.slot != first.slot
+                && other.assigned_at >= since
+                && other.assigned_by_leader_at + policy.delay_ms > first.assigned_by_leader_at
+        });
         let is_early = policy.delay_ms > 0 && in_batch.count() >= policy.parallelism as usize;
         let is_early = self.unless(is_early, |trial| {
             let has_lost_batch = trial.has_lost_batch(&successor);
             excuse(trial).or(has_lost_batch.then_some(Exception::ScaledDown))
         });
-        self.replacements.push((slot, began));
+        self.replacements.push(first);
         self.forbid(is_early, "G2: a bad version skips the update delay")
     }
 

@@ -9,7 +9,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use shoal_agent::task::TaskAction;
 use shoal_core::controllers::rebalance::automatic::AutoRebalancer;
 use shoal_proto::id::{RevisionId, TaskId};
-use shoal_proto::object::service::SlotKey;
 
 use super::application::Version;
 use super::case::Case;
@@ -85,8 +84,8 @@ pub(super) struct Trial<'c> {
     pub(super) restored: BTreeSet<usize>,
     /// The migrations that have started. One that succeeds has its version and the time of its end.
     pub(super) migrations: BTreeMap<TaskId, Option<(usize, u64)>>,
-    /// The slot and the start of each replacement of a good replica by a bad one.
-    pub(super) replacements: Vec<(SlotKey, u64)>,
+    /// The replica that began each replacement of a good replica by a bad one.
+    pub(super) replacements: Vec<Replica>,
     pub(super) reported: Reported,
     pub(super) rebalancer: AutoRebalancer,
     /// The revisions whose deploy has converged.

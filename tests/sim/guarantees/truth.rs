@@ -63,6 +63,8 @@ pub(super) struct Replica {
     /// The start of the phase.
     pub(super) since: u64,
     pub(super) assigned_at: u64,
+    /// The same time by the leader's clock, which may differ from its predecessor's.
+    pub(super) assigned_by_leader_at: u64,
     /// Whether the service was in a rollback when the task was assigned.
     pub(super) is_from_rollback: bool,
     /// Whether its host could not prepare it.
@@ -273,6 +275,7 @@ impl Trial<'_> {
                 phase: Phase::Assigned,
                 since: now,
                 assigned_at: now,
+                assigned_by_leader_at: self.world.cluster_now().map_or(now, |at| at.as_ms()),
                 is_from_rollback: self.is_rollback(),
                 is_rejected: false,
                 is_condemned: is_ordered_to_stop(&self.world, assigned.task),
