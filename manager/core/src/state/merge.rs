@@ -80,6 +80,8 @@ fn carry_over_fields(merged: &mut TaskStatus, stored: &TaskStatus) {
     if merged.container.is_none() {
         merged.container.clone_from(&stored.container);
     }
+    // A confirmation is final, even if the report before it commits later.
+    merged.is_unconfirmed &= stored.is_unconfirmed || stored.running_since.is_none();
     merged.running_since = stored.running_since.or(match merged.state {
         TaskState::Running => Some(merged.since),
         _ => None,

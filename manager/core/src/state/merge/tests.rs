@@ -7,7 +7,7 @@
 use shoal_proto::object::container_id::ContainerId;
 use shoal_proto::object::data::{DataMount, Storage};
 use shoal_proto::object::node::{NodeState, NodeStatus};
-use shoal_proto::object::task::{Fault, TaskState, TaskStatus};
+use shoal_proto::object::task::{Fault, Task, TaskState, TaskStatus};
 
 use crate::fixture::Fixture;
 use crate::state::Change;
@@ -51,6 +51,24 @@ fn ignores_a_report_from_an_older_epoch_or_another_node() {
     assert_eq!(fixture.get_task(task).status.state, TaskState::Ready);
     fixture.report(task, node, TaskState::Running, 7);
     assert_eq!(fixture.get_task(task).status.state, TaskState::Running);
+}
+
+#[test]
+fn late_report_does_not_undo_a_confirmation() {
+    let mut fixture = Fixture::new();
+    let (node, web) = (fixture.node(), fixture.service("web", 1));
+    let id = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    let mut task = Task::clone(&fixture.get_task(id));
+    for (is_unconfirmed, expected) in [(true, true), (false, false), (true, false)] {
+        let report = TaskStatus {
+            state: TaskState::Running,
+            epoch: 1,
+            is_unconfirmed,
+            ..TaskStatus::default()
+        };
+        task.status = super::task_report(&task, node, 1, &report).unwrap_or_else(|| task.status.clone());
+        assert_eq!(task.status.is_unconfirmed, expected);
+    }
 }
 
 #[test]
