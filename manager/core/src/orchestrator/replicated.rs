@@ -111,7 +111,8 @@ fn rank_for_keeping<'s, 'a: 's>(
     ranked.into_iter().map(|(_, slot)| slot.key).collect()
 }
 
-/// Reorders the slots of each priority so that every group's first slot comes before any second one, and so on.
+/// Reorders the slots of each priority so that every group's first slot comes before any second one, and so on. Slots
+/// without a group come last, because they hold no place.
 fn interleave<G: Ord>(
     ranked: &mut [(RemovalPriority, &SlotTasks<'_>)],
     group: impl Fn(&SlotTasks<'_>) -> Option<G>,
@@ -124,7 +125,8 @@ fn interleave<G: Ord>(
             positions.insert(slot.key, *size);
         }
     }
-    ranked.sort_by_cached_key(|(priority, slot)| (*priority, positions.get(&slot.key).copied()));
+    let position = |slot: &SlotTasks<'_>| positions.get(&slot.key).copied().unwrap_or(u64::MAX);
+    ranked.sort_by_cached_key(|(priority, slot)| (*priority, position(slot)));
 }
 
 fn removal_priority(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>) -> RemovalPriority {
