@@ -177,4 +177,6 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("paused-update-leaves-no-node", "nodes=1 global plain volume attempts=3 stackless deploy:fails-on-one-host wait:5 deploy:wrong-constraint"),
     ("crash-in-trial-without-quorum", "nodes=1 start-first deploy:new-port-crashes wait:2 no-quorum crash:1"),
     ("new-leader-has-a-later-clock", "nodes=3 replicas=3 volume seed=64 delay=30 tolerate=40 unexposed stackless apart unchecked deploy:crashes-late wait:2 election"),
+    ("scale-down-keeps-the-slot-with-a-place", "volume full unexposed deploy:crashes-early wait:2 deploy:slow scale:up deploy:wrong-constraint"),
+    ("lost-task-gets-no-unmigrated-version", "migration attempts=3 deploy:fails-on-one-host wait:45 lose:1 deploy:failed-migration"),
 ];

@@ -329,15 +329,17 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     }
 
     /// Returns the revision for the replacement of a task on a down node. This is normally the task's own
-    /// revision, or the update's revision once the task's has exhausted its attempts. Returns `None` if no
-    /// attempt is left.
+    /// revision, or the update's revision once the task's has exhausted its attempts, unless the update is paused or
+    /// waits for a dependency. Returns `None` if no attempt is left.
     fn replacement_revision(&self, slot_tasks: &SlotTasks<'a>, main: &Task) -> Option<RevisionId> {
         let current = self.revision_for(main);
         let desired = self.scope.desired.id;
         let is_exhausted = |revision| self.is_exhausted_for(slot_tasks.key, revision);
         let last = slot_tasks.all.last();
         let already_switched = last.is_some_and(|last| update::replaces_lost_outdated(self.scope, last));
-        let next_revision = if !self.scope.is_paused() && (already_switched || is_exhausted(current)) {
+        let may_update = !self.scope.is_paused()
+            && !super::depends::blocks_revision(self.scope.state, self.scope.service.id, desired);
+        let next_revision = if may_update && (already_switched || is_exhausted(current)) {
             desired
         } else {
             current
