@@ -276,7 +276,8 @@ mod tests {
     #[test]
     fn task_that_its_node_reports_as_ended_gets_no_connection() {
         let view_of = |local| {
-            let mut cluster = view(3, local);
+            let mut cluster = view(3, 1);
+            cluster.node = node(local);
             for (task, node) in [(1, 2), (2, 3)] {
                 put_task(&mut cluster, (task, 1, 1, node), EndpointState::Ready);
             }
