@@ -91,7 +91,11 @@ impl TaskRecord {
             let check = seen.check.as_ref().and_then(|check| check.extra.clone());
             self.trial.probe = Some(TrialProbe::Confirmation(check));
             "waiting for the health check to pass again"
-        } else if has_closed_ports(assigned, seen) {
+        } else if has_closed_ports(
+            assigned,
+            self.status.listening.as_deref().unwrap_or_default(),
+            seen,
+        ) {
             "waiting for the program to listen again"
         } else {
             self.set_unconfirmed(false);
@@ -157,19 +161,14 @@ impl TaskRecord {
     }
 }
 
-/// Returns whether a task no longer listens on the ports that it needed to become ready.
-fn has_closed_ports(assigned: &AssignedTask, seen: &ObservedContainer) -> bool {
-    let required = assigned
-        .awaited_ports
-        .as_ref()
-        .filter(|awaited| awaited.is_required);
-    required
-        .zip(seen.listeners.as_ref())
-        .is_some_and(|(awaited, listeners)| {
-            // A task with a health check is ready without any port, unless it has targets.
-            let needs_any = awaited.ports.is_empty() && seen.health.is_none();
-            let mut ports = awaited.ports.iter();
-            (needs_any && listeners.reachable.is_empty())
-                || ports.any(|port| !listeners.reachable.contains(port))
-        })
+/// Returns whether a task no longer listens on the awaited ports that it needs or has `opened`.
+fn has_closed_ports(assigned: &AssignedTask, opened: &[u16], seen: &ObservedContainer) -> bool {
+    let Some((awaited, listeners)) = assigned.awaited_ports.as_ref().zip(seen.listeners.as_ref()) else {
+        return false;
+    };
+    // A task with a health check is ready without any port, unless it has targets.
+    let needs_any =
+        awaited.ports.is_empty() && seen.health.is_none() && (awaited.is_required || !opened.is_empty());
+    let mut needed = (awaited.ports.iter()).filter(|port| awaited.is_required || opened.contains(port));
+    (needs_any && listeners.reachable.is_empty()) || needed.any(|port| !listeners.reachable.contains(port))
 }

@@ -112,11 +112,16 @@ fn unhealthy(output: &str) -> Health {
 
 /// Starts a task whose trial lasts 5 s, and whose start grace lasts 100 s. It has a volume, and must listen on port 80.
 fn on_trial() -> SimulatedNode {
+    on_trial_with(true)
+}
+
+/// The port of a rollback's task is not required.
+fn on_trial_with(is_required: bool) -> SimulatedNode {
     let mut task = assigned(1, DesiredState::Running);
     (task.trial_ms, task.start_grace_ms) = (5_000, 100_000);
     task.awaited_ports = Some(AwaitedPorts {
         ports: vec![80],
-        is_required: true,
+        is_required,
         are_used: true,
     });
     Arc::make_mut(&mut task.template).container.mounts.push(Mount {
@@ -150,6 +155,16 @@ impl SimulatedNode {
         self.local.observe_trial(task_id(1), finding);
         self.wait(0)
     }
+}
+
+#[test]
+fn trial_notices_the_closing_of_a_port_that_was_not_required() {
+    let mut node = on_trial_with(false);
+    node.listen(&[80]);
+    node.listen(&[]);
+    node.wait(9_000);
+    node.probe(false);
+    assert!(node.status(1).is_unconfirmed);
 }
 
 #[test]
