@@ -38,6 +38,8 @@ pub struct ExtraCheck {
 pub struct ObservedCheck {
     /// `None` if the Engine's own checks are frequent enough.
     pub extra: Option<ExtraCheck>,
+    /// Whether they are frequent until the first pass, so that only the end of a trial needs the extra check.
+    pub has_start_interval: bool,
     /// Whether the image has an `EXPOSE` for a TCP port, or the task has a host port.
     pub exposes_port: bool,
     /// The number of consecutive failures that make the container unhealthy.

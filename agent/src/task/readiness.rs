@@ -95,7 +95,10 @@ impl TaskRecord {
             && matches!(seen.health, Some(Health::Starting | Health::Unhealthy(_)));
         let must_listen = check.exposes_port || assigned.declares_port || assigned.awaited_ports.is_some();
         let is_due = awaits_pass && !seen.is_paused && (seen.listens() || !must_listen);
-        check.extra.as_ref().filter(|_| is_due)
+        check
+            .extra
+            .as_ref()
+            .filter(|_| is_due && !check.has_start_interval)
     }
 
     /// Returns a status message while a task must wait for its ports. Its health check, if it has one, has passed.

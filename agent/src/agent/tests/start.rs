@@ -23,6 +23,7 @@ async fn extra_checks_repeat_until_one_passes() {
                 timeout_ms: 5_000,
                 interval_ms: 10,
             }),
+            has_start_interval: false,
             exposes_port: false,
             retries: 1,
             failures: Vec::new(),

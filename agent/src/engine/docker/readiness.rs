@@ -59,19 +59,19 @@ pub(super) fn observed_check(response: &ContainerInspectResponse) -> Option<Obse
             timeout_ms: duration_ms(check.timeout).unwrap_or(DEFAULT_PERIOD_MS),
             interval_ms,
         }),
+        // The Engine applies a `start_interval` only within a `start_period`.
+        has_start_interval: duration_ms(check.start_interval)
+            .and(duration_ms(check.start_period))
+            .is_some(),
         exposes_port: exposed.any(|port| port.ends_with("/tcp") || !port.contains('/')),
         retries: usize::try_from(retries(Some(check))).unwrap_or(usize::MAX),
         failures: failures.collect(),
     })
 }
 
-/// Returns the pause between extra checks, unless the Engine checks as often itself. The Engine applies a
-/// `start_interval` only within a `start_period`.
+/// Returns the pause between extra checks, unless the Engine checks as often itself.
 fn extra_interval_ms(check: &HealthConfig) -> Option<u64> {
-    let interval_ms = match (duration_ms(check.start_interval), duration_ms(check.start_period)) {
-        (Some(_), Some(_)) => return None,
-        (explicit, _) => explicit.unwrap_or(EXTRA_INTERVAL_MS),
-    };
+    let interval_ms = duration_ms(check.start_interval).unwrap_or(EXTRA_INTERVAL_MS);
     (interval_ms < duration_ms(check.interval).unwrap_or(DEFAULT_PERIOD_MS)).then_some(interval_ms)
 }
 
@@ -88,17 +88,25 @@ mod tests {
         let interval = |mut check: Value| {
             check["Test"] = json!(["CMD", "true"]);
             let response = from_value(json!({"Config": {"Healthcheck": check}})).unwrap();
-            observed_check(&response)
-                .unwrap()
-                .extra
-                .map(|extra| extra.interval_ms)
+            let check = observed_check(&response).unwrap();
+            (
+                check.extra.map(|extra| extra.interval_ms),
+                check.has_start_interval,
+            )
         };
-        assert_eq!(interval(json!({})), Some(1_000));
-        assert_eq!(interval(json!({"StartPeriod": 60 * SECOND})), Some(1_000));
-        assert_eq!(interval(json!({"Interval": SECOND})), None);
-        assert_eq!(interval(json!({"StartInterval": 5 * SECOND})), Some(5_000));
+        assert_eq!(interval(json!({})), (Some(1_000), false));
+        assert_eq!(
+            interval(json!({"StartPeriod": 60 * SECOND})),
+            (Some(1_000), false)
+        );
+        assert_eq!(interval(json!({"Interval": SECOND})), (None, false));
+        assert_eq!(
+            interval(json!({"StartInterval": 5 * SECOND})),
+            (Some(5_000), false)
+        );
         let both = json!({"StartInterval": 5 * SECOND, "StartPeriod": 60 * SECOND});
-        assert_eq!(interval(both), None);
+        // The end of a trial still needs the check.
+        assert_eq!(interval(both), (Some(5_000), true));
     }
 
     #[test]

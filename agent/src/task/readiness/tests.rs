@@ -56,6 +56,7 @@ fn with_check(mut task: AssignedTask, exposes_port: bool) -> SimulatedNode {
             timeout_ms: 30_000,
             interval_ms: 1_000,
         }),
+        has_start_interval: false,
         exposes_port,
         retries: 2,
         failures: Vec::new(),
