@@ -82,7 +82,7 @@ fn kill_at(host: &Host, arguments: &str, step: &str, signal: &str) -> Result<Str
 fn own_and_exported_files_replace_no_task(cluster: &Cluster) -> Result<()> {
     let (host, before) = (cluster.bed.host(1), placement(cluster, "docker")?);
     assert_eq!(
-        migrate(host, "export -o out")?.text().trim(),
+        migrate(host, "export -o out")?.ok()?,
         "out/configs/shop_page\nout/shop.yaml"
     );
     assert_output(
