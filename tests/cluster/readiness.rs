@@ -17,6 +17,7 @@ shoal_tests::scenarios!(
         task_is_ready_before_the_engines_first_check_but_not_before_it_listens,
         version_that_listens_only_on_loopback_is_rolled_back,
         slow_first_start_is_reported_and_not_killed,
+        version_that_breaks_just_after_it_is_ready_loses_its_traffic,
     ]
 );
 
@@ -87,6 +88,44 @@ services:
     assert_exit(&output, ROLLED_BACK, &["port 8000 only on loopback"]);
     assert_served(cluster, 8002, 1)?;
     cluster.ok("stack rm plain").map(drop)
+}
+
+/// Version 2 of `closes` stops listening, and that of `sickens` passes only its first check. The Engine would notice
+/// neither for half an hour.
+fn version_that_breaks_just_after_it_is_ready_loses_its_traffic(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "brief",
+        r#"
+services:
+  closes:
+    image: shoal/traffic:${V}
+    init: true
+    command: [sh, -c, "web & until [ -e /tmp/checked ]; do sleep 0.2; done; sleep 1; [ ${V} = 1 ] || killall httpd; sleep 1d"]
+    ports: ["8003:8000"]
+    healthcheck: {test: [CMD, touch, /tmp/checked], interval: 10m}
+    deploy: {replicas: 2}
+  sickens:
+    image: shoal/traffic:${V}
+    command: [web]
+    ports: ["8004:8000"]
+    healthcheck: {test: "mkdir /tmp/checked || [ ${V} = 1 ]", interval: 10m, start_period: 1m, start_interval: 2s}
+    deploy: {replicas: 2}"#,
+    )?;
+    assert_exit(&run(cluster, "brief", "V=1 deploy")?, SUCCESS, &[]);
+    assert_exit(&run(cluster, "brief", "V=2 deploy --detach")?, SUCCESS, &[]);
+    let first = cluster.bed.host(1);
+    for (service, port) in [("closes", 8003), ("sickens", 8004)] {
+        let is_reported = format!("shoal why brief_{service} | grep 'stopped serving just after its start'");
+        first.wait_sh("the report", TIMEOUT, &is_reported)?;
+        let only_the_old_version_responds = format!(
+            "for i in $(seq 30); do curl -sSf -m 5 http://127.0.0.1:{port}/ | grep 'version 1' || exit 1; done"
+        );
+        first.wait_sh("the old version", TIMEOUT, &only_the_old_version_responds)?;
+        assert_served(cluster, port, 1)?;
+        first.sh(&is_reported)?;
+    }
+    cluster.ok("stack rm brief").map(drop)
 }
 
 fn slow_first_start_is_reported_and_not_killed(cluster: &Cluster) -> Result<()> {

@@ -83,7 +83,11 @@ impl TaskRecord {
         }
         self.observe_listeners(seen);
         let health = self.effective_health(seen);
-        let healthy = health.as_ref().map(|health| *health == Health::Healthy);
+        let relapse = self.relapse(desired, seen, env.now);
+        let healthy = match relapse {
+            Some(_) => Some(false),
+            None => health.as_ref().map(|health| *health == Health::Healthy),
+        };
         let status = &mut self.status;
         if status.host_ports != seen.host_ports || status.healthy != healthy {
             status.host_ports.clone_from(&seen.host_ports);
@@ -105,7 +109,9 @@ impl TaskRecord {
             }
             None | Some(Health::Healthy) => {
                 let doubt = self.confirm(desired, seen, env.now);
-                let message = doubt.map_or_else(|| self.warning.clone(), str::to_owned);
+                let message = relapse
+                    .or(doubt)
+                    .map_or_else(|| self.warning.clone(), str::to_owned);
                 self.advance(TaskState::Running, &message, env.now);
             }
             Some(Health::Starting) if self.status.state < TaskState::Running => {

@@ -7,7 +7,8 @@
 //!
 //! The leader keeps the old task and the update waiting until the confirmation, because the Engine's own check would
 //! need `retries` intervals to notice a version that breaks after its first pass. A confirmation that fails is repeated,
-//! and is no failure: the Engine's check or the progress deadline decides.
+//! and is no failure: the Engine's check or the progress deadline decides. Until then, a task that has closed its port or
+//! keeps failing the check is reported as unhealthy, which takes it out of the traffic. A check that is merely slow does not.
 //!
 //! The scan lets the leader roll back a service with data. The old version cannot have been harmed if no file has changed.
 
@@ -20,6 +21,8 @@ use crate::engine::{ContainerState, ExtraCheck, ObservedContainer};
 
 /// The time after the end of a trial from which the status shows that the confirmation is missing.
 const PATIENCE_MS: u64 = 3_000;
+const AWAITS_CHECK: &str = "waiting for the health check to pass again";
+const AWAITS_PORTS: &str = "waiting for the program to listen again";
 
 /// The progress of a trial. It starts afresh when the agent restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,13 +47,22 @@ pub enum TrialProbe {
 /// The result of a [`TrialProbe`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrialFinding {
+    /// The check has failed, and is being repeated.
+    Failing,
     Passed,
-    Scanned { has_exited: bool, is_changed: bool },
+    Scanned {
+        has_exited: bool,
+        is_changed: bool,
+    },
 }
 
 /// Returns a time shortly before the end of a period of the leader, so that the agent's report arrives within it.
 fn near_end(since: Timestamp, period_ms: u64) -> Timestamp {
     since + (period_ms - period_ms / 10)
+}
+
+fn overdue_at(running_since: Timestamp, assigned: &AssignedTask) -> Timestamp {
+    running_since + assigned.trial_ms + PATIENCE_MS
 }
 
 impl TaskRecord {
@@ -68,6 +80,21 @@ impl TaskRecord {
         self.status.is_unconfirmed = is_unconfirmed;
     }
 
+    /// Returns a status message if a task on trial was ready, and has stopped serving since.
+    pub(super) fn relapse(
+        &self,
+        desired: DesiredTask<'_>,
+        seen: &ObservedContainer,
+        now: Timestamp,
+    ) -> Option<&'static str> {
+        let (assigned, since) = self.on_trial(desired).zip(self.status.running_since)?;
+        if self.has_closed_ports(assigned, seen) {
+            return Some(AWAITS_PORTS);
+        }
+        let is_failing = self.trial.finding == Some(TrialFinding::Failing);
+        (is_failing && overdue_at(since, assigned) <= now).then_some(AWAITS_CHECK)
+    }
+
     /// Advances the trial of a task that is ready. Returns a status message while its confirmation is overdue.
     pub(super) fn confirm(
         &mut self,
@@ -78,30 +105,33 @@ impl TaskRecord {
         let assigned = self.on_trial(desired)?;
         self.set_unconfirmed(true);
         let since = self.status.running_since.unwrap_or(now);
-        let (due_at, overdue_at) = (
-            near_end(since, assigned.trial_ms),
-            since + assigned.trial_ms + PATIENCE_MS,
-        );
+        let (due_at, overdue_at) = (near_end(since, assigned.trial_ms), overdue_at(since, assigned));
         if now < due_at {
             self.trial.due_at = Some(due_at);
             return None;
         }
         self.trial.due_at = Some(overdue_at);
-        let doubt = if self.trial.finding != Some(TrialFinding::Passed) {
+        if self.trial.finding != Some(TrialFinding::Passed) {
             let check = seen.check.as_ref().and_then(|check| check.extra.clone());
             self.trial.probe = Some(TrialProbe::Confirmation(check));
-            "waiting for the health check to pass again"
-        } else if has_closed_ports(
-            assigned,
-            self.status.listening.as_deref().unwrap_or_default(),
-            seen,
-        ) {
-            "waiting for the program to listen again"
-        } else {
-            self.set_unconfirmed(false);
-            return None;
+            return (overdue_at <= now).then_some(AWAITS_CHECK);
+        }
+        self.set_unconfirmed(self.has_closed_ports(assigned, seen));
+        None
+    }
+
+    /// Returns whether the task no longer listens on the awaited ports that it needs or has opened.
+    fn has_closed_ports(&self, assigned: &AssignedTask, seen: &ObservedContainer) -> bool {
+        let Some((awaited, listeners)) = assigned.awaited_ports.as_ref().zip(seen.listeners.as_ref()) else {
+            return false;
         };
-        (overdue_at <= now).then_some(doubt)
+        let opened = self.status.listening.as_deref().unwrap_or_default();
+        // A task with a health check is ready without any port, unless it has targets.
+        let needs_any =
+            awaited.ports.is_empty() && seen.health.is_none() && (awaited.is_required || !opened.is_empty());
+        let mut needed = (awaited.ports.iter()).filter(|port| awaited.is_required || opened.contains(port));
+        (needs_any && listeners.reachable.is_empty())
+            || needed.any(|port| !listeners.reachable.contains(port))
     }
 
     /// Stops a task that has not listened until shortly before the progress deadline, so that the old version can return.
@@ -159,16 +189,4 @@ impl TaskRecord {
             }
         }
     }
-}
-
-/// Returns whether a task no longer listens on the awaited ports that it needs or has `opened`.
-fn has_closed_ports(assigned: &AssignedTask, opened: &[u16], seen: &ObservedContainer) -> bool {
-    let Some((awaited, listeners)) = assigned.awaited_ports.as_ref().zip(seen.listeners.as_ref()) else {
-        return false;
-    };
-    // A task with a health check is ready without any port, unless it has targets.
-    let needs_any =
-        awaited.ports.is_empty() && seen.health.is_none() && (awaited.is_required || !opened.is_empty());
-    let mut needed = (awaited.ports.iter()).filter(|port| awaited.is_required || opened.contains(port));
-    (needs_any && listeners.reachable.is_empty()) || needed.any(|port| !listeners.reachable.contains(port))
 }

@@ -36,6 +36,15 @@ pub(crate) fn node_for_command(state: &State, id: NodeId) -> String {
     if same_name_count > 1 { id.to_string() } else { name }
 }
 
+/// Returns why a task's agent reports it as unhealthy. On trial, a closed port counts too.
+pub(crate) const fn unhealthy_reason(task: &Task) -> &'static str {
+    if task.status.is_unconfirmed {
+        "it stopped serving just after its start"
+    } else {
+        "its health check is failing"
+    }
+}
+
 /// Returns a service's name, or its id if the service was deleted.
 pub(crate) fn service_name(state: &State, id: ServiceId) -> String {
     let service = state.service(id);

@@ -122,12 +122,13 @@ impl Executor {
                     sleep(Duration::from_millis(check.interval_ms)).await;
                 }
                 // The future of an exec is large, and most probes watch listeners.
-                Box::pin(self.check_until_passed(&probe.container, check)).await;
+                Box::pin(self.check_until_passed(&probe.container, check, || {})).await;
                 self.send(ExecutorEvent::CheckPassed(probe.task));
             }
             ProbeSubject::Trial(TrialProbe::Confirmation(check)) => {
                 if let Some(check) = check {
-                    Box::pin(self.check_until_passed(&probe.container, check)).await;
+                    let report = || self.send(ExecutorEvent::Trial(probe.task, TrialFinding::Failing));
+                    Box::pin(self.check_until_passed(&probe.container, check, report)).await;
                 }
                 Box::pin(self.inspect_now(probe.container, probe.task)).await;
                 self.send(ExecutorEvent::Trial(probe.task, TrialFinding::Passed));
@@ -167,7 +168,7 @@ impl Executor {
         }
     }
 
-    async fn check_until_passed(&self, container: &str, check: ExtraCheck) {
+    async fn check_until_passed(&self, container: &str, check: ExtraCheck, on_failure: impl Fn()) {
         let command = CommandSpec {
             argv: check.argv,
             ..CommandSpec::default()
@@ -177,9 +178,12 @@ impl Executor {
             let run = async { timeout(limit, exec::run(&self.engine, container, &command)).await };
             match limited(&self.probe_permits, PERMIT_HOLD, run).await {
                 Ok(Ok(result)) if result.code == 0 => return,
-                Ok(Ok(_)) => {}
+                Ok(Ok(_)) => on_failure(),
                 Ok(Err(error)) => tracing::debug!(container, %error, "cannot run an extra health check"),
-                Err(_) => sleep(KILL_WAIT).await,
+                Err(_) => {
+                    on_failure();
+                    sleep(KILL_WAIT).await;
+                }
             }
             sleep(Duration::from_millis(check.interval_ms)).await;
         }

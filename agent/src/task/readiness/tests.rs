@@ -173,20 +173,41 @@ fn trial_ends_only_while_the_task_still_listens() {
     let mut node = on_trial();
     assert_eq!(node.listen(&[80]), TaskState::Running);
     node.listen(&[]);
+    assert_eq!(node.status(1).healthy, Some(false), "it gets no traffic");
     node.wait(9_000);
-    assert_eq!(
-        node.status(1).message,
-        "waiting for the health check to pass again"
-    );
     node.probe(false);
     assert!(node.status(1).is_unconfirmed);
     assert_eq!(node.status(1).message, "waiting for the program to listen again");
     node.listen(&[80]);
     assert!(!node.status(1).is_unconfirmed && node.status(1).message.is_empty());
+    assert_eq!(node.status(1).healthy, None);
     // A later crash needs no scan.
     node.change(|seen| (seen.state, seen.exit_code) = (ContainerState::Exited, Some(1)));
     assert_eq!(node.status(1).state, TaskState::Failed);
     assert!(!node.status(1).left_data_unchanged);
+}
+
+#[test]
+fn task_on_trial_loses_its_traffic_if_its_check_keeps_failing_but_not_if_it_is_slow() {
+    for (is_failing, healthy) in [(false, true), (true, false)] {
+        let mut node = on_trial();
+        node.change(|seen| seen.health = Some(Health::Healthy));
+        node.listen(&[80]);
+        node.wait(5_000);
+        if is_failing {
+            node.local.observe_trial(task_id(1), TrialFinding::Failing);
+        }
+        node.wait(2_000);
+        assert_eq!(node.status(1).healthy, Some(true));
+        node.wait(2_000);
+        assert_eq!(node.status(1).healthy, Some(healthy));
+        assert_eq!(
+            node.status(1).message,
+            "waiting for the health check to pass again"
+        );
+        node.probe(false);
+        assert!(node.status(1).healthy == Some(true) && !node.status(1).is_unconfirmed);
+    }
 }
 
 #[test]

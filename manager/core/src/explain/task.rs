@@ -198,7 +198,7 @@ fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
     }
     let is_current = is_unfinished(task) && ctx.status().unknown_task(task).is_none();
     if task.status.healthy == Some(false) && is_current {
-        facts.push("its health check is failing".to_owned());
+        facts.push(text::unhealthy_reason(task).to_owned());
     }
     if is_current
         && let Some(service) = ctx.state.service(task.plan.service)

@@ -50,7 +50,7 @@ impl StatusEvaluator<'_> {
         let status = &task.status;
         match status.state {
             TaskState::Running if status.healthy == Some(false) => {
-                Down.with_reason("its health check is failing", status.since)
+                Down.with_reason(text::unhealthy_reason(task), status.since)
             }
             TaskState::Running if let Some(health) = self.wrong_copy(task) => health,
             TaskState::Complete if scope.service.settings.is_down_after_exit() => Down.with_reason(

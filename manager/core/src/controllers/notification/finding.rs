@@ -274,7 +274,7 @@ impl Survey<'_> {
         }
         if task.status.state >= TaskState::Running {
             let is_unhealthy = task.status.healthy == Some(false);
-            return is_unhealthy.then(|| (None, "its health check is failing".to_owned()));
+            return is_unhealthy.then(|| (None, text::unhealthy_reason(task).to_owned()));
         }
         let replaced_for = task.plan.replaces().map(|(_, reason)| reason);
         let pending = task.plan.pending.as_deref();
