@@ -59,8 +59,9 @@ pub(super) async fn take_images(
             continue;
         }
         if let Some(build) = owner.map(|owner| shared_build(&loaded.builds, owner)) {
-            let first = by_build.entry(build).or_insert_with(|| lender.clone());
-            check_same_release(first, &lender, &source)?;
+            let others: &mut Vec<_> = by_build.entry(build).or_default();
+            (others.iter()).try_for_each(|other| check_same_release(other, &lender, &source))?;
+            others.push(lender.clone());
         }
         let current = running.get(name.as_str()).map(|current| &current.template);
         if let Some(current) = current.filter(|current| has_same_image(current, &lender.template)) {
