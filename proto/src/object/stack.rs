@@ -145,10 +145,12 @@ pub struct Stack {
 }
 
 impl Stack {
-    /// Returns the newest earlier revision that did not fail and is not an unfinished release.
+    /// Returns the newest earlier revision that did not fail and is not an unfinished release. One that was superseded
+    /// may never have served, so it comes after all that converged.
     pub fn default_rollback_target(&self) -> Option<&StackRevision> {
-        let mut older = self.revisions.iter().rev().skip(1);
-        older.find(|revision| !has_failed(revision) && !is_unfinished_release(revision))
+        let older = self.revisions.iter().rev().skip(1);
+        let usable = older.filter(|revision| !has_failed(revision) && !is_unfinished_release(revision));
+        usable.min_by_key(|revision| is_unfinished(revision))
     }
 }
 
@@ -162,11 +164,14 @@ fn has_failed(revision: &StackRevision) -> bool {
         })
 }
 
+fn is_unfinished(revision: &StackRevision) -> bool {
+    revision.outcome.as_ref().map(|outcome| outcome.state) == Some(DeployState::InProgress)
+}
+
 /// Returns whether a revision with a canary or blue-green service was superseded before it converged. Its version
 /// may never have been promoted, and a rollback must not put it live.
 fn is_unfinished_release(revision: &StackRevision) -> bool {
-    let state = revision.outcome.as_ref().map(|outcome| outcome.state);
-    state == Some(DeployState::InProgress) && revision.settings.values().any(|it| it.release.is_some())
+    is_unfinished(revision) && revision.settings.values().any(|it| it.release.is_some())
 }
 
 /// The prefix of the failure reason for a deployment that an operator abandoned with `service rollback`. The

@@ -24,7 +24,7 @@ const CONCURRENT_READS_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RollbackOptions {
     /// The revision number to roll back to. Zero selects the previous revision, which for a stack is the last
-    /// one that did not fail.
+    /// one that converged.
     pub to_revision: u64,
     /// Whether to restore the settings as well as the task template.
     pub settings: bool,

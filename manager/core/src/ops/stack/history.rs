@@ -34,8 +34,7 @@ pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, PlanError> {
     })
 }
 
-/// Returns the revision to roll back to. If `number` is zero, this is the newest earlier revision that did
-/// not fail and is not an unfinished release.
+/// Returns the revision to roll back to, which is [`Stack::default_rollback_target`] if `number` is zero.
 pub(super) fn rollback_target(stack: &Stack, number: u64) -> Result<&StackRevision, PlanError> {
     if number != 0 {
         return find(stack, number);

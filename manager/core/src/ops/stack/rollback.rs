@@ -57,7 +57,7 @@ impl RollbackCause {
 pub struct StackRollbackRequest<'a> {
     /// The stack to roll back.
     pub stack: &'a Stack,
-    /// The target revision. Zero selects the newest earlier revision that did not fail.
+    /// The target revision. Zero selects the newest earlier revision that converged.
     pub to: u64,
     /// The trigger, which determines how settings and jobs are treated.
     pub cause: RollbackCause,

@@ -1,5 +1,5 @@
 //! Tests for stack rollback and restart. A rollback to revision 0 selects the default target: the newest
-//! earlier revision that did not fail.
+//! earlier revision that converged.
 //!
 //! In the fixture, revision 1 of the stack `shop` has the services `shop_web` and `shop_api`. Each has one
 //! replica of `nginx:1`, a published port and the secret `shop_key`. `deploy`, `rollback` and `restart`
@@ -268,6 +268,16 @@ fn default_target_skips_failed_revisions() {
     let expected = "all revisions of stack shop before revision 5 failed or were never promoted: choose one with `--to`; see `shoal stack \
          history shop`";
     assert_eq!(message, expected);
+}
+
+#[test]
+fn default_target_skips_a_revision_that_was_superseded_before_it_converged() {
+    let (mut fixture, _, mut third) = fixture_with_two_revisions();
+    fixture.set_outcome(1, DeployState::Converged);
+    third.services[0].template.container.image = "nginx:3".to_owned();
+    fixture.deploy(&third, Prune::Nothing).unwrap();
+    fixture.rollback(0, RollbackScope::Template).unwrap();
+    assert_eq!(fixture.stack().revisions.last().unwrap().restores, Some(1));
 }
 
 #[test]
