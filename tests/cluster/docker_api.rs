@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | `oracle` | docker CLI output, raw requests and Prometheus discovery, compared with a real Swarm |
 //! | `sockets` | the API sockets for hosts, tasks and workstations, and their permissions |
+//! | `docker_29` | the docker CLI 29, which parses addresses strictly |
 //! | `traefik` | Traefik's Swarm and Docker providers |
 //! | `containers` | standalone containers on cluster networks, and a worker's view of the cluster |
 //! | `python` | docker-py and Ansible |
 //! | `dockerode` | dockerode |
 
 mod containers;
+mod docker_29;
 mod dockerode;
 mod oracle;
 mod python;
@@ -22,6 +24,7 @@ use std::time::Duration;
 use shoal_bed::{Bed, Engine, Host, Result, image};
 use shoal_tests::cluster::Cluster;
 
+use self::docker_29::docker_29_reads_the_cluster_after_a_refused_nameserver;
 use self::sockets::{
     demotion_revokes_swarm_api_access, docker_cli_registry_credentials_reach_other_nodes,
     host_socket_serves_the_engine_and_swarm_apis, read_only_mount_only_reads,
@@ -49,6 +52,7 @@ shoal_tests::scenarios!(
         read_only_mount_only_reads,
         workstation_socket_has_the_rights_of_its_context,
         docker_cli_registry_credentials_reach_other_nodes,
+        docker_29_reads_the_cluster_after_a_refused_nameserver,
         traefik_2_finds_services_and_containers,
         traefik_3_runs_the_example,
         traefik_3_follows_releases,

@@ -48,12 +48,12 @@ impl<'a> ClientTask<'a> {
 }
 
 #[track_caller]
-fn assert_contains(output: &str, expected: &str) {
+pub(super) fn assert_contains(output: &str, expected: &str) {
     assert!(output.contains(expected), "{expected:?} is not in:\n{output}");
 }
 
 /// Sends a request to the host's socket with curl, and returns the body followed by the status code.
-fn curl(host: &Host, arguments: &str, path: &str) -> Result<String> {
+pub(super) fn curl(host: &Host, arguments: &str, path: &str) -> Result<String> {
     host.sh(&format!(
         "curl -sg -w '%{{http_code}}' --unix-socket {HOST_SOCKET} {arguments} 'http://shoal{path}'"
     ))
