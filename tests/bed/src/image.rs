@@ -11,12 +11,16 @@
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use super::host::Host;
 use super::layout::Layout;
 use super::run::{BedError, Result, make_dir, run_checked, write};
+
+/// Timeout for a command that imports or pushes an image of a hundred megabytes or more.
+pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(400);
 
 const BUSYBOX: &str = "/bin/busybox";
 const SECOND_NS: u64 = 1_000_000_000;
@@ -226,11 +230,11 @@ pub fn import_program(host: &Host, name: &str, program: &Path) -> Result<()> {
         program.parent().unwrap_or(program),
         program.file_name().unwrap_or_default(),
     );
-    host.sh(&format!(
+    let import = format!(
         "docker inspect {name} >/dev/null 2>&1 || tar -ch /usr/bin/busybox $(ldd /usr/bin/docker | grep -o '/[^ ]*') \
          --no-recursion /tmp -C {} {file} | docker import -c 'ENTRYPOINT [\"/{file}\"]' - {name}",
         directory.display(),
         file = file.display()
-    ))
-    .map(drop)
+    );
+    host.exec_with_timeout(IMPORT_TIMEOUT, &import)?.ok().map(drop)
 }

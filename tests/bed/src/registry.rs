@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use super::image::IMPORT_TIMEOUT;
 use super::run::{BedError, Result, describe, run_checked, wait_for, write};
 use super::{Bed, Host};
 
@@ -73,9 +74,8 @@ impl Registry {
             "echo {PASSWORD} | docker login --username {USER} --password-stdin {}",
             self.address
         );
-        host.sh(&format!(
-            "{login} && docker tag {image} {name} && docker push {name} && docker rmi {name}"
-        ))?;
+        let push = format!("{login} && docker tag {image} {name} && docker push {name} && docker rmi {name}");
+        host.exec_with_timeout(IMPORT_TIMEOUT, &push)?.ok()?;
         host.sh(&format!("docker logout {}", self.address))?;
         Ok(name)
     }

@@ -3,6 +3,7 @@
 //! The hosts cannot reach the servers that the pages name. Pebble stands in for Let's Encrypt, MinIO for the bucket, and
 //! a mirror on the switch for Docker Hub. Its images are made of Debian's packages.
 
+use shoal_bed::image::IMPORT_TIMEOUT;
 use shoal_bed::registry::{Access, Registry};
 use shoal_bed::{Bed, Engine, Host, Result, package, rootfs, ssh};
 use shoal_tests::cluster::Cluster;
@@ -59,11 +60,12 @@ pub(crate) fn start_mirror(bed: &Bed) -> Result<Registry> {
     let (builder, mirror) = (super::workstation(bed), registry.address());
     let apps = rootfs::build("apps")?.join("apps");
     copy_stack(builder, "notes")?;
-    builder.sh(&format!(
+    let import = format!(
         "docker import {0}/flask.tar debian/flask && sh notes/build-postgres {0} {1}",
         apps.display(),
         builder.name()
-    ))?;
+    );
+    builder.exec_with_timeout(IMPORT_TIMEOUT, &import)?.ok()?;
     // The image already has the packages that the tutorial's Dockerfile installs.
     build(
         builder,
@@ -86,7 +88,8 @@ pub(crate) fn start_mirror(bed: &Bed) -> Result<Registry> {
 /// Adds the README's images to the mirror.
 fn push_nginx(mirror: &Registry, builder: &Host) -> Result<()> {
     let archive = rootfs::build("apps")?.join("apps/nginx.tar");
-    builder.sh(&format!("docker import {} debian/nginx", archive.display()))?;
+    let import = format!("docker import {} debian/nginx", archive.display());
+    builder.exec_with_timeout(IMPORT_TIMEOUT, &import)?.ok()?;
     for (image, port) in [
         ("library/nginx:1.29-alpine", 80),
         ("nginxinc/nginx-unprivileged:1.29-alpine", 8080),
