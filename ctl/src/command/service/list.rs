@@ -116,3 +116,45 @@ fn revision_state(row: &ServiceRow, revision: RevisionId) -> String {
     };
     state.to_owned()
 }
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::update::RolloutState::{self, Completed, Paused, Running};
+    use shoal_proto::time::Timestamp;
+
+    use super::{RevisionId, RolloutDirection, ServiceRow, revision_state};
+    use crate::command::stack::deploy::tests::service;
+
+    /// Returns the states of revisions 1 and 2 in a rollback from the first to the second.
+    fn states(state: RolloutState, failed_slots: u64, good_revision: u128) -> [String; 2] {
+        let id = |number| RevisionId::new(Timestamp::ZERO, number);
+        let mut service = service(2, Some((RolloutDirection::Rollback, state)));
+        service.rollout.as_mut().unwrap().failed_slots = failed_slots;
+        service.good_revision = Some(id(good_revision));
+        let row = ServiceRow {
+            service,
+            running: 0,
+            desired: 1,
+            completed: 0,
+            image: String::new(),
+            stack: String::new(),
+            ipv6_addresses: Default::default(),
+            status: Default::default(),
+            release_left_ms: None,
+            monitor_left_ms: None,
+            lacks_standby: false,
+            progress: None,
+        };
+        [1, 2].map(|number| revision_state(&row, id(number)))
+    }
+
+    #[test]
+    fn history_names_a_failed_rollback_and_the_good_revision_that_it_left() {
+        assert_eq!(states(Paused, 1, 1), ["last good", "current: failed"]);
+        assert_eq!(states(Paused, 1, 2), ["rolled back", "current: failed"]);
+        // A pause without a failed slot is an operator's.
+        for (state, failed_slots) in [(Paused, 0), (Running, 1), (Completed, 1)] {
+            assert_eq!(states(state, failed_slots, 1), ["rolled back", "current"]);
+        }
+    }
+}

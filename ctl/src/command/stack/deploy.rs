@@ -566,4 +566,4 @@ pub(super) fn load_credentials<'i>(
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

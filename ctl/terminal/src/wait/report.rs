@@ -159,7 +159,7 @@ async fn report_last_failures(cluster: &mut ClusterClient, waiting: &WaitState, 
 }
 
 /// Returns the commands that explain the first failed service.
-fn next_step(waiting: &WaitState) -> Option<String> {
+pub(super) fn next_step(waiting: &WaitState) -> Option<String> {
     let mut snapshots = waiting.snapshots.iter();
     let failed = (snapshots.clone().find(|progress| waiting.has_failed(progress)))
         .or_else(|| snapshots.find(|progress| progress.is_impaired))?;
@@ -245,7 +245,7 @@ pub(super) async fn finish(
 
 #[cfg(test)]
 mod tests {
-    use super::{Progress, ProgressState, Reported, TaskFailure};
+    use super::{MAX_CAUSES, MAX_FAILED_SERVICES, Progress, ProgressState, Reported, TaskFailure};
 
     /// Returns whether a poll prints the failure of `task`.
     fn prints(
@@ -283,6 +283,24 @@ mod tests {
             let printed =
                 crashes.map(|(task, cause)| prints(&mut reported, state.clone(), task, cause, false));
             assert_eq!(printed, [true, false, true, false, false]);
+        }
+    }
+
+    #[test]
+    fn printed_services_and_causes_are_limited() {
+        let mut reported = Reported::default();
+        let mut record = |service: usize, cause: usize| {
+            let failure = TaskFailure {
+                cause: cause.to_string(),
+                ..TaskFailure::default()
+            };
+            reported.record(&service.to_string(), &failure)
+        };
+        for service in 0..=MAX_FAILED_SERVICES {
+            assert_eq!(record(service, 0), service < MAX_FAILED_SERVICES);
+        }
+        for cause in 1..=MAX_CAUSES {
+            assert_eq!(record(0, cause), cause < MAX_CAUSES);
         }
     }
 

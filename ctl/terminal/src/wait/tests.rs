@@ -179,3 +179,50 @@ fn broken_unchanged_service_fails_the_wait_but_hides_no_rollback() {
         )))
     );
 }
+
+#[test]
+fn next_step_names_the_failed_service_and_offers_its_log_only_if_it_has_one() {
+    let mut waiting = waiting(&[
+        ProgressState::InProgress,
+        ProgressState::RolledBack(String::new()),
+    ]);
+    waiting.snapshots[0].is_impaired = true;
+    assert_eq!(report::next_step(&waiting).unwrap(), "`shoal why s1`");
+    waiting.snapshots[1].failed = Some(TaskFailure {
+        has_log: true,
+        ..TaskFailure::default()
+    });
+    assert_eq!(
+        report::next_step(&waiting).unwrap(),
+        "`shoal why s1`, or `shoal service logs s1`"
+    );
+    // A requested rollback is no failure, which leaves the impaired service.
+    waiting.goals.insert("1".to_owned(), Goal::Settled);
+    assert_eq!(report::next_step(&waiting).unwrap(), "`shoal why s0`");
+    waiting.snapshots[0].is_impaired = false;
+    assert_eq!(report::next_step(&waiting), None);
+}
+
+#[test]
+fn error_ends_with_the_next_step_and_keeps_its_exit_code() {
+    let last_line = |quiet, next_step: Option<&str>| {
+        let mut summary = WaitSummary::start(WaitArgs::with_timeouts(Duration::ZERO));
+        summary.args.quiet = quiet;
+        summary.next_step = next_step.map(str::to_owned);
+        let result = Err(ExitError::with(Exit::RolledBack, "web was rolled back"));
+        let error = summary.finish(None, result).unwrap_err();
+        assert_eq!(exit::from_error(&error), Exit::RolledBack);
+        error.to_string()
+    };
+    let step = Some("`shoal why web`");
+    assert_eq!(last_line(true, None), "web was rolled back");
+    assert_eq!(
+        last_line(true, step),
+        "web was rolled back; next: `shoal why web`"
+    );
+    let line = last_line(false, step);
+    assert!(
+        line.starts_with("web was rolled back (after ") && line.ends_with("); next: `shoal why web`"),
+        "{line}"
+    );
+}

@@ -20,7 +20,7 @@ use super::{change_lines, goal, still_paused_rollout, unpause_flag};
 use crate::command::images::{resolved_image_of, set_resolved_image};
 
 /// Returns the service `shop_web` at this revision, optionally with a rollout to it from revision 1.
-fn service(revision: u128, rollout: Option<(RolloutDirection, RolloutState)>) -> Service {
+pub(crate) fn service(revision: u128, rollout: Option<(RolloutDirection, RolloutState)>) -> Service {
     let id = |number| RevisionId::new(Timestamp::ZERO, number).to_string();
     let rollout = rollout.map(|(direction, state)| {
         json!({

@@ -748,3 +748,65 @@ fn rollback_notice_has_the_reason_only_without_a_failed_task() {
     let failed = task(1, 1, OLD, DesiredState::Shutdown, TaskState::Failed);
     assert_eq!(notice(&[failed]), "web: rolling back");
 }
+
+#[test]
+fn failed_rollback_offers_a_return_only_to_a_good_revision() {
+    let state = |failed_slots, good_revision| {
+        let mut row = service(1, Some((RolloutDirection::Rollback, RolloutState::Paused)));
+        row.service.rollout.as_mut().unwrap().failed_slots = failed_slots;
+        row.service.good_revision = Some(revision(good_revision));
+        for_service(&row, &[]).state
+    };
+    let advised =
+        "2 of 3 slots failed; to return to the version that worked, run `shoal service rollback web`";
+    assert_eq!(state(2, OLD), ProgressState::Paused(advised.to_owned()));
+    let plain = ProgressState::Paused("2 of 3 slots failed".to_owned());
+    assert_eq!(state(2, NEW), plain);
+    assert_eq!(state(0, OLD), plain);
+}
+
+#[test]
+fn wait_between_batches_follows_the_policy_of_the_rollouts_direction() {
+    let wait = |direction, batch_done_at| {
+        let mut row = service(2, Some((direction, RolloutState::Running)));
+        row.service.settings.update.delay_ms = 0;
+        row.service.settings.rollback.delay_ms = 5_000;
+        row.service.rollout.as_mut().unwrap().batch_done_at = batch_done_at;
+        for_service(&row, &[]).batch_wait
+    };
+    assert_eq!(wait(RolloutDirection::Update, None), None);
+    assert_eq!(
+        wait(RolloutDirection::Update, Some(Timestamp::ZERO)),
+        Some("monitoring the first batch before the next one starts")
+    );
+    assert_eq!(
+        wait(RolloutDirection::Rollback, Some(Timestamp::ZERO)),
+        Some("waiting for the delay between batches")
+    );
+}
+
+#[test]
+fn neighbouring_slots_share_an_equal_reason() {
+    let summary = |messages: [&str; 3]| {
+        let tasks = (1_u64..).zip(messages).map(|(slot, message)| {
+            let mut row = task(
+                u128::from(slot),
+                slot,
+                NEW,
+                DesiredState::Running,
+                TaskState::Pending,
+            );
+            row.task.status.message = message.to_owned();
+            row
+        });
+        for_service(&service(3, None), &Vec::from_iter(tasks)).summary()
+    };
+    assert_eq!(
+        summary(["no room", "no room", "no node"]),
+        "web: 0/3 running; web.1, web.2 pending: no room; web.3 pending: no node"
+    );
+    assert_eq!(
+        summary([""; 3]),
+        "web: 0/3 running; web.1 pending; web.2 pending; web.3 pending"
+    );
+}
