@@ -39,9 +39,9 @@ use crate::engine::{
 pub(crate) const DIRECTORY: &str = "logs";
 /// The number of lines that are saved from the end of a log.
 const LINES_MAX: u64 = 100_000;
-/// The longest delay of a removal.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit for a copy, including its wait for other copies.
+/// The longest delay of a removal. The Engine first searches a log for its last lines, which is slow on a busy node.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time limit for a copy, from the end of its wait for other copies.
 const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 const COPIES_MAX: usize = 2;
 /// The bounds of the time between two passes of the expiry. A saved log starts the next pass early.
@@ -185,8 +185,8 @@ impl UnsavedLog {
 
     /// Writes the chunks to the log's file. If they break off or exceed a limit, the file records that.
     async fn copy(&self, mut chunks: EngineStream<LogChunk>) -> io::Result<()> {
+        let _permit = self.archive.copies.acquire().await;
         let deadline = Instant::now() + COPY_TIMEOUT;
-        let _permit = timeout_at(deadline, self.archive.copies.acquire()).await?;
         let (dir, floor_bytes) = (self.archive.dir.clone(), self.archive.floor_bytes);
         let creation = blocking(move || {
             if expiry::free_bytes(&dir)? < floor_bytes {

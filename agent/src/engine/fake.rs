@@ -10,6 +10,7 @@ mod volume;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 use super::data::HostPath;
 use super::{
@@ -76,6 +77,8 @@ pub struct FakeCore {
     executions: BTreeMap<String, Option<i64>>,
     /// Log output by container id.
     logs: BTreeMap<String, Vec<LogChunk>>,
+    /// The time that the Engine takes to open a log.
+    pub log_delay: Duration,
     /// Number of containers created so far, from which ids and addresses are derived.
     created_count: u64,
     /// Increases with each restart that stops the containers. The instance id is derived from it.

@@ -72,6 +72,21 @@ async fn long_log_keeps_its_end_in_a_private_compressed_file() {
     assert!(metadata.len() < 10 * LINES_MAX, "{metadata:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn log_is_saved_although_the_engine_is_slow_and_other_copies_take_long() {
+    let (_dir, archive) = new_archive();
+    let (mut node, container) = exited(1);
+    node.engine.write_log(&container.id, vec![line(1)]);
+    node.engine.log_delay = Duration::from_secs(30);
+    let others = archive.copies.acquire_many(COPIES_MAX.try_into().unwrap()).await;
+    let log = archive.prepare(&container).unwrap();
+    log.start_copy(&FakeEngine::new(node.engine)).await;
+    sleep(COPY_TIMEOUT * 2).await;
+    drop(others);
+    timeout(COPY_TIMEOUT, archive.has_grown.notified()).await.unwrap();
+    assert_eq!(read(&only_log(&archive).await, None).await.unwrap(), [line(1)]);
+}
+
 #[tokio::test]
 async fn empty_log_leaves_no_file_and_a_full_disk_an_empty_one() {
     let (_dir, mut archive) = new_archive();

@@ -287,12 +287,10 @@ impl Executor {
         kept: KeptData,
         log: Option<UnsavedLog>,
     ) -> JobResult {
-        let removal = async {
-            if let Some(log) = log {
-                log.start_copy(&*self.engine).await;
-            }
-            self.engine.remove_keeping(&container, &kept).await
-        };
+        if let Some(log) = log {
+            log.start_copy(&*self.engine).await;
+        }
+        let removal = self.engine.remove_keeping(&container, &kept);
         let removed = limited(&self.permits, PERMIT_HOLD, removal).await;
         self.finish_job(task, container, removed).await
     }

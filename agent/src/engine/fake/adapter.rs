@@ -344,6 +344,7 @@ impl Engine for FakeEngine {
 
     async fn logs(&self, container: &str, query: LogQuery) -> EngineResult<EngineStream<LogChunk>> {
         let written = self.call(FakeCall::Read, |core| core.logs.get(container).cloned())?;
+        tokio::time::sleep(self.with(|core| core.log_delay)).await;
         let written = written.unwrap_or_default();
         let tail = query.tail.and_then(|lines| usize::try_from(lines).ok());
         let skipped = written.len().saturating_sub(tail.unwrap_or(usize::MAX));
