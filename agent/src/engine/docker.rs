@@ -23,6 +23,7 @@ mod host_path;
 mod image;
 mod interfaces;
 mod log_batches;
+mod log_frames;
 mod logs;
 mod mark;
 mod network;

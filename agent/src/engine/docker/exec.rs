@@ -36,11 +36,11 @@ use crate::engine::held_input::HeldInput;
 use crate::engine::{Engine as _, EngineError, EngineResult, EngineStream};
 
 /// Maximum size of an error body in the response to an exec start request.
-const ERROR_BYTES_MAX: usize = 64 * 1024;
+pub(super) const ERROR_BYTES_MAX: usize = 64 * 1024;
 /// Size of the frame header, which holds the stream id and the payload length. Terminal output has no frames.
-const FRAME_HEADER_BYTES: usize = 8;
+pub(super) const FRAME_HEADER_BYTES: usize = 8;
 /// The stream id of stderr in a frame header.
-const STDERR_STREAM_ID: u8 = 2;
+pub(super) const STDERR_STREAM_ID: u8 = 2;
 /// First API version (Engine 23) that accepts an initial terminal size.
 const API_CONSOLE_SIZE: (u32, u32) = (1, 42);
 /// Attempts to set the initial terminal size. The terminal exists only a moment after the command starts.

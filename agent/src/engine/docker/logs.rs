@@ -5,12 +5,10 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use bollard::container::LogOutput;
-use bollard::query_parameters::LogsOptionsBuilder;
 use futures::{StreamExt as _, stream};
 use shoal_proto::spec::command::RUN_LABEL;
 
-use super::{DockerEngine, convert, log_batches};
+use super::{DockerEngine, log_batches, log_frames};
 use crate::clock::parse_rfc3339_ns;
 use crate::engine::{EngineError, EngineResult, EngineStream, LogChunk, LogQuery};
 
@@ -26,7 +24,8 @@ pub(super) async fn read(
 ) -> EngineResult<EngineStream<LogChunk>> {
     let client = engine.client()?;
     let found = engine.check(client.inspect_container(container, None).await)?;
-    let labels = found.config.and_then(|config| config.labels).unwrap_or_default();
+    let config = found.config.unwrap_or_default();
+    let labels = config.labels.unwrap_or_default();
     let is_run = labels.contains_key(RUN_LABEL) && query.tail.is_none();
     // Without `follow`, the Engine opens all files at the start. Only `json-file` has a path.
     let path = found
@@ -40,25 +39,12 @@ pub(super) async fn read(
     if !is_run {
         rotation.ignored = rotation.third_file_end().await;
     }
-    let tail = query
-        .tail
-        .map_or_else(|| "all".to_owned(), |lines| lines.to_string());
-    let options = LogsOptionsBuilder::new()
-        .follow(query.follow)
-        .stdout(true)
-        .stderr(true)
-        .since(i32::try_from(query.since_s).unwrap_or(i32::MAX))
-        .timestamps(true)
-        .tail(&tail)
-        .build();
-    let detached = engine.detached();
-    let chunks = client
-        .logs(container, Some(options))
-        .map(move |item| decode(detached.check(item)?));
     let is_running = found.state.and_then(|state| state.running) == Some(true);
+    let followed = (query.follow && is_running).then(|| container.to_owned());
+    let chunks = log_frames::read(engine.detached(), container, query, config.tty == Some(true));
     let reader = ContainerLog {
         engine: engine.detached(),
-        followed: (query.follow && is_running).then(|| container.to_owned()),
+        followed,
         chunks: chunks.fuse().boxed(),
         unchecked_chunks: 0,
         last_time: String::new(),
@@ -68,18 +54,6 @@ pub(super) async fn read(
         Some((reader.next().await.transpose()?, reader))
     });
     Ok(log_batches::start(items.boxed()))
-}
-
-/// bollard returns the frame of an Engine's error, which has the stream id 3, as a terminal's output.
-fn decode(output: LogOutput) -> EngineResult<LogChunk> {
-    if let LogOutput::Console { message } = &output
-        && let [3, 0, 0, 0, _, _, _, _, text @ ..] = &message[..]
-    {
-        return Err(EngineError::Rejected(
-            String::from_utf8_lossy(text).trim().to_owned(),
-        ));
-    }
-    Ok(convert::log_chunk(output))
 }
 
 struct ContainerLog {
@@ -98,7 +72,9 @@ impl ContainerLog {
             self.unchecked_chunks = 0;
             self.rotation.advance(&self.last_time).await?;
         }
-        if let Some(chunk) = self.chunks.next().await.transpose()? {
+        let next = self.chunks.next().await.transpose();
+        // An error ends the stream, and is the reason why it does not last.
+        if let Some(chunk) = next.inspect_err(|_| self.followed = None)? {
             // A long line counts once for each KiB.
             self.unchecked_chunks += 1 + chunk.bytes.len() / 1_024;
             self.last_time.clone_from(&chunk.time);
@@ -153,15 +129,44 @@ impl RotationCheck {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::UnixListener;
+
     use super::*;
 
-    #[test]
-    fn error_frame_is_not_a_line() {
-        let message = b"\x03\0\0\0\0\0\0\x08damaged\n"[..].into();
-        assert_eq!(
-            decode(LogOutput::Console { message }).unwrap_err().to_string(),
-            "damaged"
-        );
+    /// Serves an Engine with a running container, whose log has one line and is then damaged.
+    async fn serve_damaged_log(listener: UnixListener) {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let (mut request, mut reader) = (String::new(), BufReader::new(&mut stream));
+            while reader.read_line(&mut request).await.unwrap() > "\r\n".len() {}
+            let body = match request.contains("/logs?") {
+                true => "\x01\0\0\0\0\0\0\x05T1 a\n\x03\0\0\0\0\0\0\x19Error grabbing logs: bad\n",
+                false => r#"{"State": {"Running": true}}"#,
+            };
+            let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn damaged_log_ends_with_the_error_of_the_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("engine.sock");
+        tokio::spawn(serve_damaged_log(UnixListener::bind(&socket).unwrap()));
+        let engine = DockerEngine::new(&socket.to_string_lossy());
+        for follow in [false, true] {
+            let query = LogQuery {
+                follow,
+                ..LogQuery::default()
+            };
+            let chunks = read(&engine, "web", query).await.unwrap();
+            let items: Vec<_> = chunks
+                .map(|item| item.map(|chunk| chunk.bytes.to_vec()))
+                .collect()
+                .await;
+            let error = EngineError::Rejected("the Docker Engine cannot read its log: bad".to_owned());
+            assert_eq!(items, [Ok(b"a\n".to_vec()), Err(error)]);
+        }
     }
 
     #[tokio::test]
