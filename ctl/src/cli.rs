@@ -82,7 +82,7 @@ pub enum TopLevelCommand {
     /// List the tasks of the Compose project in this directory
     #[command(after_help = format!("{FILTERS_HELP}\n\n{}", project::PS_HELP))]
     Ps(ProjectArgs<ProjectPsFlags>),
-    /// Fetch the logs of the Compose project in this directory, in time order
+    /// Fetch the logs of the Compose project in this directory
     #[command(after_help = project::LOGS_HELP)]
     Logs(ProjectArgs<LogFlags>),
     /// Open a dashboard of the cluster in the browser

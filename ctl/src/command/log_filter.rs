@@ -24,7 +24,10 @@ impl LogFilter {
     /// Returns whether a line matches the patterns and is not later than `until_ns`.
     pub(super) fn matches(&self, line: &LogLine, until_ns: Option<u64>) -> bool {
         let in_range = until_ns.is_none_or(|until| line.time_ns <= until);
-        let matches_pattern = || self.grep.iter().any(|pattern| pattern.is_match(&line.line));
+        // A terminal puts a carriage return before each newline, even after one that the program wrote.
+        let end = line.line.iter().rposition(|byte| *byte != b'\r');
+        let text = &line.line[..end.map_or(0, |index| index + 1)];
+        let matches_pattern = || self.grep.iter().any(|pattern| pattern.is_match(text));
         in_range && (self.grep.is_empty() || matches_pattern())
     }
 }
@@ -77,6 +80,17 @@ mod tests {
             parse_filter("--grep GET").matches(&bytes, None),
             "lines with invalid UTF-8 are searched too"
         );
+    }
+
+    #[test]
+    fn end_of_a_line_precedes_its_carriage_returns() {
+        for text in ["END17", "END17\r", "END17\r\r"] {
+            assert!(
+                parse_filter("--grep END17$").matches(&line(1, text), None),
+                "{text:?}"
+            );
+        }
+        assert!(parse_filter("--grep ^$").matches(&line(1, "\r"), None));
     }
 
     #[test]

@@ -110,7 +110,7 @@ pub enum StackCommand {
         /// Stack name
         stack: String,
     },
-    /// Fetch the logs of a stack's tasks, in time order
+    /// Fetch the logs of a stack's tasks
     #[command(after_help = "Example:\n  shoal stack logs -f --tail 20 shop web api")]
     Logs(logs::StackLogsArgs),
     /// Replace the tasks of a stack with a rolling update

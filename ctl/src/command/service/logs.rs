@@ -1,6 +1,7 @@
 //! `shoal service logs` and `shoal stack logs`: print the logs of tasks, each line prefixed with its task's
 //! name.
 
+mod last_matches;
 mod output;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use shoal_client::session::Session;
 use shoal_proto::object::service::SlotKey;
 use shoal_text::time::TimeArg;
 
+use self::last_matches::LastMatches;
 use self::output::LineOutput;
 use super::name::StackServices;
 use super::task_id;
@@ -39,10 +41,11 @@ const COLOURS: [AnsiColor; 6] = [
 /// Flags that select and format log lines.
 #[derive(Debug, Args)]
 pub struct LogFlags {
-    /// Follow log output
+    /// Follow log output; the lines of different tasks may then be out of time order
     #[arg(short, long)]
     follow: bool,
-    /// Number of lines to show from the end of each task's log, or all
+    /// Number of lines to show from the end of each task's log, or all; with --grep and without --follow, the
+    /// number of matching lines
     #[arg(short = 'n', long, default_value = "all")]
     tail: String,
     #[command(flatten)]
@@ -127,6 +130,7 @@ pub(crate) async fn print_logs(
     let until_ns = flags.filter.until.map(|until| until.to_unix_ns(now_ms));
     let reading = async {
         let mut printer = LogPrinter::new(&flags, until_ns);
+        printer.take_tail(&mut options);
         while let Some(resume) = printer.print(&mut cluster, &requested, options).await? {
             options = resume;
         }
@@ -184,6 +188,8 @@ struct LogPrinter<'a> {
     /// The task with an unterminated line on each output stream, by `stderr` flag.
     unterminated: BTreeMap<bool, String>,
     cursor: LogCursor,
+    /// The lines that wait for the end of the log, if `--tail` counts matches.
+    last_matches: Option<LastMatches>,
     colours_names: bool,
 }
 
@@ -196,7 +202,15 @@ impl<'a> LogPrinter<'a> {
             split_line_matches: BTreeMap::new(),
             unterminated: BTreeMap::new(),
             cursor: LogCursor::default(),
+            last_matches: None,
             colours_names: io::stdout().is_terminal() && io::stderr().is_terminal(),
+        }
+    }
+
+    /// Moves `--tail` from the request to the printer if it counts matches. A followed log has no end to count from.
+    fn take_tail(&mut self, options: &mut LogOptions) {
+        if !self.flags.follow && !self.flags.filter.grep.is_empty() {
+            self.last_matches = options.tail.take_if(|tail| *tail > 0).map(LastMatches::new);
         }
     }
 
@@ -247,8 +261,20 @@ impl<'a> LogPrinter<'a> {
                 let task = line.task.clone();
                 self.names.entry(task.clone()).or_insert(task);
             }
+            match &mut self.last_matches {
+                Some(last_matches) => last_matches.push(line),
+                None => output.push(line.stderr, self.format_line(&line)),
+            }
+        }
+        for line in self
+            .last_matches
+            .take()
+            .into_iter()
+            .flat_map(LastMatches::into_lines)
+        {
             output.push(line.stderr, self.format_line(&line));
         }
+        output.flush()?;
         if has_partial_log && !options.follow {
             anyhow::bail!("the logs are incomplete, for the reasons above");
         }
@@ -301,7 +327,7 @@ impl<'a> LogPrinter<'a> {
     fn prefix(&self, line: &LogLine) -> String {
         let stamp = jiff::Timestamp::from_nanosecond(i128::from(line.time_ns)).ok();
         let stamp = stamp.filter(|_| self.flags.timestamps);
-        let stamp = stamp.map(|stamp| format!("{stamp} ")).unwrap_or_default();
+        let stamp = stamp.map(|stamp| format!("{stamp:.9} ")).unwrap_or_default();
         if self.flags.raw {
             return stamp;
         }
@@ -353,7 +379,7 @@ mod tests {
     use clap::Parser;
     use shoal_client::api::LogLine;
 
-    use super::{LogFlags, LogPrinter};
+    use super::{LastMatches, LogFlags, LogPrinter, log_options};
 
     #[derive(Parser)]
     struct TestCli {
@@ -367,6 +393,7 @@ mod tests {
         let flags = TestCli::parse_from(format!("logs {args}").split_whitespace()).flags;
         let mut printer = LogPrinter::new(&flags, None);
         printer.colours_names = true;
+        printer.take_tail(&mut log_options(&flags, 0).unwrap());
         let mut all = Vec::new();
         for (task, text, is_partial) in lines {
             let line = LogLine {
@@ -377,9 +404,19 @@ mod tests {
                 line: text.as_bytes().to_vec(),
                 is_partial: *is_partial,
             };
-            if printer.passes_filter(&line) {
-                all.extend(printer.format_line(&line));
+            match (printer.passes_filter(&line), &mut printer.last_matches) {
+                (true, Some(last_matches)) => last_matches.push(line),
+                (true, None) => all.extend(printer.format_line(&line)),
+                (false, _) => {}
             }
+        }
+        for line in printer
+            .last_matches
+            .take()
+            .into_iter()
+            .flat_map(LastMatches::into_lines)
+        {
+            all.extend(printer.format_line(&line));
         }
         String::from_utf8(all).expect("text")
     }
@@ -390,7 +427,7 @@ mod tests {
         assert_eq!(printed("--raw", &parts), "long line\nnext\n");
         assert_eq!(
             printed("--raw -t", &parts[..2]),
-            "1970-01-01T00:00:01Z long line\n"
+            "1970-01-01T00:00:01.000000000Z long line\n"
         );
         let output = printed("", &parts[..2]);
         assert!(
@@ -410,6 +447,37 @@ mod tests {
         let parts = [("a", "long ", true), ("a", "line", false)];
         assert_eq!(printed("--raw --grep long", &parts), "long line\n");
         assert_eq!(printed("--raw --grep line", &parts), "");
+    }
+
+    #[test]
+    fn tail_counts_the_matches_of_each_task() {
+        let lines = [
+            ("a", "hit 1", true),
+            ("a", " continued", false),
+            ("b", "hit 2", false),
+            ("a", "hit 3", true),
+            ("a", " continued", false),
+            ("a", "miss", false),
+        ];
+        assert_eq!(
+            printed("--raw --grep hit --tail 1", &lines),
+            "hit 2\nhit 3 continued\n"
+        );
+    }
+
+    #[test]
+    fn request_has_no_tail_if_that_counts_matches() {
+        for (args, tail) in [
+            ("-n 1 --grep a", None),
+            ("-n 1", Some(1)),
+            ("-n 1 --grep a -f", Some(1)),
+            ("-n 0 --grep a", Some(0)),
+        ] {
+            let flags = TestCli::parse_from(format!("logs {args}").split_whitespace()).flags;
+            let mut options = log_options(&flags, 0).unwrap();
+            LogPrinter::new(&flags, None).take_tail(&mut options);
+            assert_eq!(options.tail, tail, "{args}");
+        }
     }
 
     #[test]

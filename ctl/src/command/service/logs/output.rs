@@ -49,7 +49,7 @@ impl LineOutput {
     ) -> anyhow::Result<Option<anyhow::Result<LogLine>>> {
         let arrived = lines.next().now_or_never();
         let can_wait = matches!(arrived, Some(Some(Ok(_)))) && self.bytes < BUFFER_BYTES;
-        if !can_wait && self.flush().context("cannot write the logs")? == PipeState::Closed {
+        if !can_wait && self.flush()? == PipeState::Closed {
             return Ok(None);
         }
         Ok(match arrived {
@@ -58,13 +58,14 @@ impl LineOutput {
         })
     }
 
-    fn flush(&mut self) -> io::Result<PipeState> {
+    pub(super) fn flush(&mut self) -> anyhow::Result<PipeState> {
         self.bytes = 0;
         for (stderr, bytes) in self.writes.drain(..) {
             let state = match stderr {
-                true => write_lines(io::stderr(), &bytes)?,
-                false => write_lines(io::stdout(), &bytes)?,
+                true => write_lines(io::stderr(), &bytes),
+                false => write_lines(io::stdout(), &bytes),
             };
+            let state = state.context("cannot write the logs")?;
             if state == PipeState::Closed {
                 return Ok(state);
             }
