@@ -200,7 +200,11 @@ impl UnsavedLog {
             let chunk = match timeout_at(deadline, chunks.next()).await {
                 Ok(Some(Ok(chunk))) => chunk,
                 Ok(None) => break false,
-                Ok(Some(Err(_))) | Err(_) => break true,
+                Ok(Some(Err(error))) => {
+                    self.warn(&error.to_string());
+                    break true;
+                }
+                Err(_) => break true,
             };
             if !writer.push(&chunk) {
                 break true;
