@@ -20,7 +20,7 @@ pub enum ImageSource {
     /// The images of services with a `build:` section are built first.
     Built,
     /// Nothing is built, and the caller finds the images of services with a `build:` section in the cluster. An
-    /// [`ImageBuild`] then has only the names of its image and its users.
+    /// [`ImageBuild`] is then not validated, and may lack the secrets and variables that only a build has.
     Deployed,
 }
 
@@ -118,14 +118,13 @@ impl std::fmt::Debug for ImageBuild {
 }
 
 /// Assigns the default image name `STACK-SERVICE` to builds without `image:`, as Compose does, and resolves
-/// references to the images of other services. Reports dependency cycles.
+/// references to the images of other services.
 ///
 /// Returns the builds keyed by full service name.
 pub(super) fn assign_image_names(
     model: &mut ComposeModel,
     builds: BTreeMap<String, ImageBuild>,
     stack: &str,
-    findings: &mut Findings,
 ) -> BTreeMap<String, ImageBuild> {
     let default_name = |name: &str| format!("{stack}-{name}").to_lowercase();
     // Give each built service an image. Clearing `build` stops validation from reporting it as ignored.
@@ -166,12 +165,11 @@ pub(super) fn assign_image_names(
         }
         (full_name(&name), build)
     });
-    let builds: BTreeMap<String, ImageBuild> = builds.collect();
-    reject_cycles(&builds, findings);
-    builds
+    builds.collect()
 }
 
-fn reject_cycles(builds: &BTreeMap<String, ImageBuild>, findings: &mut Findings) {
+/// Reports a cycle among the base images of `builds`.
+pub(super) fn reject_cycles(builds: &BTreeMap<String, ImageBuild>, findings: &mut Findings) {
     let mut done = BTreeSet::new();
     for (name, build) in builds {
         if let Err(message) = build_order(builds, name, &mut done) {

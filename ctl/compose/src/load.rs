@@ -242,7 +242,10 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
     // Validate the model as a whole, and then the specs that it converts to.
     let stack = stack_name(&variables, &model, findings);
     if options.images != ImageSource::Registry {
-        builds = build::assign_image_names(&mut model, builds, &stack, findings);
+        builds = build::assign_image_names(&mut model, builds, &stack);
+    }
+    if options.images == ImageSource::Built {
+        build::reject_cycles(&builds, findings);
     }
     let unresolved = resolve_offline(&mut model, &stack, options, findings);
     validate(&mut model, &stack, findings);

@@ -5,11 +5,15 @@ use crate::{ComposeInput, LoadOptions, LoadedStack, load};
 
 /// Loads a Compose file with builds enabled. On failure, returns the diagnostic messages.
 fn load_with_builds(text: &str) -> Result<LoadedStack, Vec<String>> {
+    load_as(ImageSource::Built, text)
+}
+
+fn load_as(images: ImageSource, text: &str) -> Result<LoadedStack, Vec<String>> {
     let options = LoadOptions {
         files: vec![ComposeInput::Text("compose.yaml".to_owned(), text.to_owned())],
         project_dir: Some("/srv/shop".into()),
         stack_name: Some("st".to_owned()),
-        images: ImageSource::Built,
+        images,
         ..LoadOptions::default()
     };
     load(&options).map_err(|report| {
@@ -92,4 +96,23 @@ services:
         messages[0].contains("service b does not exist or has no image"),
         "{messages:?}"
     );
+}
+
+#[test]
+fn the_same_builds_are_shared_with_and_without_a_build() {
+    let text = "
+services:
+  a: {build: ./a}
+  args: {build: {context: ./a, args: [ROLE=job]}}
+  arm: {build: ./a, platform: linux/arm64}
+  job: {build: ./b}
+  spelled: {build: {context: a}}
+  target: {build: {context: ./a, target: job}}
+";
+    for images in [ImageSource::Built, ImageSource::Deployed] {
+        let builds = load_as(images, text).unwrap().builds;
+        let shared = Vec::from_iter(builds.keys().map(|name| shared_build(&builds, name)));
+        let expected = ["st_a", "st_args", "st_arm", "st_job", "st_a", "st_target"];
+        assert_eq!(shared, expected, "{images:?}");
+    }
 }

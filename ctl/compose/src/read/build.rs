@@ -64,10 +64,24 @@ pub(super) fn read(
         environment: BTreeMap::new(),
         platforms: Vec::new(),
     };
-    // The other keys may need secrets and variables that only a build has.
-    if reader.images == ImageSource::Deployed {
-        return Some(names);
+    // The other keys may need secrets and variables that only a build has. Without a build, they only show which
+    // sections are equal, so their findings are dropped.
+    let earlier = (reader.images == ImageSource::Deployed).then(|| std::mem::take(&mut *reader.findings));
+    let build = with_inputs(reader, root, &Section { map, path }, section, names);
+    if let Some(earlier) = earlier {
+        *reader.findings = earlier;
     }
+    Some(build)
+}
+
+/// Completes `names` with the context, the options and the platforms of the build in `section`.
+fn with_inputs(
+    reader: &mut ModelReader<'_>,
+    root: &Map,
+    service: &Section<'_, '_>,
+    section: &Section<'_, '_>,
+    names: ImageBuild,
+) -> ImageBuild {
     for key in ["privileged", "isolation"] {
         if let Some(span) = section.key_span(key) {
             let message = "`docker build` has no such option; remove it";
@@ -82,14 +96,14 @@ pub(super) fn read(
     let mut options = simple_options(reader, section);
     // Secrets claim their variables first, so that a build argument of the same name cannot overwrite one.
     let secrets = secrets(reader, root, section, &mut environment);
-    options.extend(build_args(reader, section, entry.span, &mut environment));
+    options.extend(build_args(reader, section, names.span, &mut environment));
     options.extend(key_value_options(reader, root, section, &mut bases));
     options.extend(secrets);
     // Select the Dockerfile. A path is relative to the context, and `-` is standard input, for an inline one.
     match (reader.text(section, "dockerfile"), &inline_dockerfile) {
         (Some(_), Some(_)) => {
             let message = "dockerfile: and dockerfile_inline: are mutually exclusive";
-            reader.error(entry.span, section.path, message);
+            reader.error(names.span, section.path, message);
         }
         (Some(file), None) if is_remote(&context) => options.extend(["--file".to_owned(), file]),
         (Some(file), None) => {
@@ -99,8 +113,8 @@ pub(super) fn read(
         (None, Some(_)) => options.extend(["--file".to_owned(), "-".to_owned()]),
         (None, None) => {}
     }
-    let platforms = platforms(reader, &Section { map, path }, section);
-    Some(ImageBuild {
+    let platforms = platforms(reader, service, section);
+    ImageBuild {
         base_services: bases,
         context,
         inline_dockerfile,
@@ -108,7 +122,7 @@ pub(super) fn read(
         environment,
         platforms,
         ..names
-    })
+    }
 }
 
 /// Returns the target platforms. They come from `build.platforms`, or else from
