@@ -282,7 +282,23 @@ fn production_takes_the_upload_that_staging_runs_on_another_node(cluster: &Clust
     assert!(has_image(cluster.bed.host(4), "staging-web"));
     assert_exit(&release("")?, 0, &["keeps the image staging-web:"]);
     assert_eq!(cluster.running("production_web"), tasks);
+    assert_exit(&release("--build")?, 0, &[]);
+    assert_eq!(cluster.running("production_web"), tasks);
     // The unchanged build has the tag that production now uses.
     assert_exit(&stage()?, 0, &[]);
-    cluster.ok("stack rm staging production").map(drop)
+
+    // An image that a stack has built itself keeps its name too.
+    let direct = |flags: &str| {
+        let command = format!("cd /root/staged && NODE=h4 shoal deploy -p direct {flags}");
+        host.exec_with_timeout(TIMEOUT, &command)
+    };
+    assert_exit(&direct("--build")?, 0, &[]);
+    let tasks = cluster.wait_running("direct_web", 1, TIMEOUT)?;
+    assert_exit(
+        &direct("--images-from staging")?,
+        0,
+        &["keeps the image direct-web:"],
+    );
+    assert_eq!(cluster.running("direct_web"), tasks);
+    cluster.ok("stack rm staging production direct").map(drop)
 }

@@ -20,10 +20,11 @@ use shoal_compose::build::{self, BuildPlatform, ImageBuild};
 use shoal_proto::digest::Digest;
 use shoal_proto::object::service::{Platform, ServiceSpec};
 use shoal_proto::spec::container::PullPolicy;
-use shoal_proto::spec::image::{UPLOAD_ID_CHARS, to_familiar};
+use shoal_proto::spec::image::{IMAGE_SOURCE_LABEL, UPLOAD_ID_CHARS, to_familiar};
 
 use self::docker::BuildRun;
 pub(super) use self::docker::DockerCli;
+use super::keep::{copy_image, has_same_content, keeps_image};
 
 /// Container label with the ID of a locally built image that has no digest. A rebuild changes the label and
 /// so replaces the tasks.
@@ -174,6 +175,46 @@ pub(super) async fn build_all(
     Ok(by_service)
 }
 
+/// Gives a built image the name under which its service already runs that content, so that no task is replaced. A
+/// service that is new to an upload gets the name that another service of its build runs, which saves a second upload.
+///
+/// An upload also gets that name in the local Engine, because a node may still need it.
+pub(super) async fn keep_running_names(
+    docker: &DockerCli,
+    built: &mut BTreeMap<String, BuiltImage>,
+    services: &mut [ServiceSpec],
+    running: &BTreeMap<String, ServiceSpec>,
+) -> anyhow::Result<()> {
+    let fresh = built.clone();
+    for service in services {
+        let Some(result) = built.get_mut(&service.name) else {
+            continue;
+        };
+        let offered = &service.template.container;
+        let own = running
+            .get(&service.name)
+            .filter(|current| keeps_image(current, service, offered));
+        let is_shared = |other: &&ServiceSpec| {
+            let container = &other.template.container;
+            result.needs_upload()
+                && fresh.get(&other.name).is_some_and(|its| its.image == result.image)
+                && has_same_content(container, offered)
+                // The caller may lack the right to send another stack's image.
+                && !container.labels.contains_key(IMAGE_SOURCE_LABEL)
+        };
+        let Some(current) = own.or_else(|| running.values().find(is_shared)) else {
+            continue;
+        };
+        copy_image(&current.template, &mut service.template);
+        let name = &current.template.container.image;
+        if result.needs_upload() && result.image != *name {
+            docker.tag(&result.image, name).await?;
+            result.image.clone_from(name);
+        }
+    }
+    Ok(())
+}
+
 /// Runs the builds of one deploy. A build is identified by the name of the service that declares it.
 struct ImageBuilder<'a> {
     docker: &'a DockerCli,
@@ -224,20 +265,20 @@ impl<'a> ImageBuilder<'a> {
             [] => vec![platforms],
             _ => platforms.chunks(1).collect(),
         };
-        let mut tags = Vec::new();
+        let (mut tags, mut ids) = (Vec::new(), String::new());
         for target in each {
             self.load_bases(name, target).await?;
             self.load(name, target).await?;
             let (id, native) = self.docker.inspect(image).await?;
             let tag = content_tag(image, &id);
+            ids.push_str(&id);
             self.docker.tag(image, &tag).await?;
             tags.push((target.first().map_or(native, |built| built.platform.clone()), tag));
         }
         let platforms = tags.iter().map(|(platform, _)| platform.clone()).collect();
         let mut tagged = tags[0].1.clone();
         if tags.len() > 1 {
-            let all: String = tags.iter().map(|(_, tag)| tag.as_str()).collect();
-            tagged = content_tag(image, &Digest::of(all.as_bytes()).to_string());
+            tagged = content_tag(image, &Digest::of(ids.as_bytes()).to_string());
             let local = self.docker.architecture().await?;
             tags.sort_by_key(|(platform, _)| !platform.runs_on("linux", &local));
             self.docker.tag(&tags[0].1, &tagged).await?;

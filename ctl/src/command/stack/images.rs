@@ -8,7 +8,7 @@ use shoal_compose::{ConvertedStack, LoadedStack};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::stack::{GitCommit, StackSpec};
 
-use super::build::{DockerCli, build_all};
+use super::build::{DockerCli, build_all, keep_running_names};
 use super::deploy::PrepareOptions;
 use super::{commit, grants, images_from, keep, ship};
 use crate::command::images::ImageResolver;
@@ -60,7 +60,8 @@ pub(super) async fn settle(
         };
         grants::check(cluster, (loaded, mode), unbuilt, running, request).await?;
         let docker = DockerCli::default();
-        let built = build_all(&docker, &loaded.builds, &mut spec.services, mode).await?;
+        let mut built = build_all(&docker, &loaded.builds, &mut spec.services, mode).await?;
+        keep_running_names(&docker, &mut built, &mut spec.services, running).await?;
         ship::ship(
             cluster,
             &docker,

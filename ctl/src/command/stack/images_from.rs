@@ -20,7 +20,7 @@ use shoal_text::escape;
 
 use super::commit;
 use super::deploy::stack_services;
-use super::keep::copy_image;
+use super::keep::{copy_image, has_same_content, keeps_image};
 use crate::command::warn;
 
 /// Gives `services` the images of the stack `source`. Returns the names of those that got one, and that stack's commit.
@@ -40,7 +40,8 @@ pub(super) async fn take_images(
             .find(|row| row.service.name.eq_ignore_ascii_case(&wanted))
     };
     let (mut taken, mut lenders, mut by_build) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-    for ServiceSpec { name, template, .. } in services {
+    for service in services {
+        let name = &service.name;
         let owner = build_for(&loaded.builds, name).map(|(owner, _)| owner);
         let Some(row) = namesake(name.as_str()).or_else(|| namesake(owner?)) else {
             ensure!(
@@ -55,7 +56,7 @@ pub(super) async fn take_images(
         };
         check_settled(row, &source)?;
         let lender = cluster.service(&row.service.id.text()).await?.spec();
-        if !can_take(&lender, (name.as_str(), &*template), owner.is_some())? {
+        if !can_take(&lender, (name.as_str(), &service.template), owner.is_some())? {
             continue;
         }
         if let Some(build) = owner.map(|owner| shared_build(&loaded.builds, owner)) {
@@ -63,10 +64,11 @@ pub(super) async fn take_images(
             (others.iter()).try_for_each(|other| check_same_release(other, &lender, &source))?;
             others.push(lender.clone());
         }
-        let current = running.get(name.as_str()).map(|current| &current.template);
-        if let Some(current) = current.filter(|current| has_same_image(current, &lender.template)) {
-            // The label of the source would replace the tasks for nothing.
-            copy_image(current, template);
+        let current = running.get(name.as_str());
+        let kept = current.filter(|current| keeps_image(current, service, &lender.template.container));
+        let template = &mut service.template;
+        if let Some(current) = kept {
+            copy_image(&current.template, template);
         } else {
             let is_uploaded = lender.template.container.is_uploaded();
             if is_uploaded {
@@ -79,7 +81,13 @@ pub(super) async fn take_images(
             }
         }
         let image = escape::line(&template.container.image);
-        anstream::eprintln!("note: {name} takes the image {image} from {}", lender.name);
+        match kept {
+            Some(_) => anstream::eprintln!(
+                "note: {name} keeps the image {image}, which is identical to that of {}",
+                lender.name
+            ),
+            None => anstream::eprintln!("note: {name} takes the image {image} from {}", lender.name),
+        }
         taken.push(name.clone());
         lenders.insert(lender.name.clone(), lender);
     }
@@ -94,7 +102,7 @@ pub(super) async fn take_images(
 fn check_same_release(one: &ServiceSpec, other: &ServiceSpec, source: &str) -> anyhow::Result<()> {
     ensure!(
         one.settings.mode.is_job() == other.settings.mode.is_job()
-            || has_same_image(&one.template, &other.template),
+            || has_same_content(&one.template.container, &other.template.container),
         "{} and {} share a build but have different images, as after a rollback: deploy {source} again first",
         one.name,
         other.name
@@ -139,11 +147,6 @@ fn can_take(
         "{lender} runs {lent_image} without a digest, so {name} may get another version of it"
     )]);
     Ok(false)
-}
-
-fn has_same_image(a: &TaskTemplate, b: &TaskTemplate) -> bool {
-    let (a, b) = (&a.container, &b.container);
-    a.image == b.image && a.image_digest == b.image_digest && a.is_uploaded() == b.is_uploaded()
 }
 
 /// Fails if the managers would refuse to copy an upload of the stack `source` for the caller's tasks.

@@ -1,5 +1,7 @@
 //! Chooses the images of the services with `build:` when a command builds nothing. No registry has an uploaded or local
 //! image, so its service keeps the one that it runs. A new secret then does not release the working tree.
+//!
+//! A service also keeps its image if a build or another stack has the same content under another name.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +9,8 @@ use shoal_compose::build::{ImageBuild, build_for};
 use shoal_compose::{Findings, LoadedStack};
 use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::IMAGE_LABEL;
-use shoal_proto::spec::container::PullPolicy;
-use shoal_proto::spec::image::IMAGE_SOURCE_LABEL;
+use shoal_proto::spec::container::{ContainerSpec, PullPolicy};
+use shoal_proto::spec::image::{IMAGE_SOURCE_LABEL, UPLOAD_ID_CHARS};
 use shoal_text::escape;
 
 use super::build::{BUILT_LABEL, BuildMode};
@@ -81,6 +83,29 @@ fn running_build<'r>(
         .iter()
         .any(|label| container.labels.contains_key(*label));
     (build.is_unnamed || container.is_uploaded() || has_origin).then_some(current)
+}
+
+/// Returns whether two images are known to be identical, whatever their names. An upload differs from an image in a
+/// registry, because the nodes get them from different places.
+pub(super) fn has_same_content(a: &ContainerSpec, b: &ContainerSpec) -> bool {
+    let id = |container: &ContainerSpec| match container.is_uploaded() {
+        true => Some(String::from_iter(
+            container.image.chars().rev().take(UPLOAD_ID_CHARS),
+        )),
+        false => container.image_digest.clone(),
+    };
+    a.is_uploaded() == b.is_uploaded() && id(a) == id(b) && (id(a).is_some() || a.image == b.image)
+}
+
+/// Returns whether the service that runs as `current` keeps its image when `wanted` would get that of `offered`. Another
+/// name or label would replace its tasks for nothing.
+pub(super) fn keeps_image(current: &ServiceSpec, wanted: &ServiceSpec, offered: &ContainerSpec) -> bool {
+    let own = &current.template.container;
+    // A new `image:` in the file may move the service off a registry that is about to close.
+    let is_moved = !offered.is_uploaded()
+        && own.image != offered.image
+        && current.settings.labels.get(IMAGE_LABEL) != wanted.settings.labels.get(IMAGE_LABEL);
+    offered.has_fixed_image() && has_same_content(own, offered) && !is_moved
 }
 
 /// Makes the template `to` run exactly the image of `from`.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Context as _;
 use futures::Stream;
 use shoal_client::api::ClusterClient;
+use shoal_client::exit::{self, Exit};
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::service::{Placement, ServiceSpec};
@@ -45,8 +46,9 @@ pub(super) async fn ship(
         }
         let holders = cluster.inspect_image(image).await?.node_ids;
         let recipients = Recipients { nodes, holders };
-        let current = running.get(&service.name);
-        let is_unchanged = current.is_some_and(|current| current.template.container.image == *image);
+        let is_unchanged = running
+            .values()
+            .any(|current| current.template.container.image == *image);
         for node in recipients
             .list(mode)
             .filter(|node| handled.insert((node.id, image)))
@@ -65,9 +67,18 @@ pub(super) async fn ship(
                 // The image is registered already. A deployer may not send it again once another stack has taken it.
                 continue;
             }
-            built
+            let sent = built
                 .with_platform(docker, platform(node), send(cluster, docker, image, node))
-                .await?;
+                .await;
+            // A deployer may not send an image that another stack also runs, but its nodes may copy that image.
+            let is_denied = sent
+                .as_ref()
+                .is_err_and(|error| exit::from_error(error) == Exit::Denied);
+            if is_denied && is_unchanged && recipients.can_copy(node) {
+                anstream::eprintln!("note: {name} copies {image} from another node when it needs it");
+            } else {
+                sent?;
+            }
         }
     }
     Ok(())
@@ -100,6 +111,10 @@ impl Recipients<'_> {
             .filter(|peer| platform(peer) == platform(node));
         let sources = peers.filter(|peer| is_ready(peer));
         sources.min_by_key(|source| (!self.has_image(source), source.full_disk().is_some()))
+    }
+
+    fn can_copy(&self, node: &Node) -> bool {
+        self.source_for(node).is_some_and(|source| self.has_image(source))
     }
 
     fn has_image(&self, node: &Node) -> bool {

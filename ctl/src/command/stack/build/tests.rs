@@ -11,8 +11,10 @@ use std::path::Path;
 use shoal_compose::build::ImageSource;
 use shoal_compose::{ComposeInput, LoadOptions};
 use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::object::stack::IMAGE_LABEL;
+use shoal_proto::spec::image::IMAGE_SOURCE_LABEL;
 
-use super::{BUILT_LABEL, BuildMode, DockerCli, build_all, content_tag};
+use super::{BUILT_LABEL, BuildMode, DockerCli, build_all, content_tag, keep_running_names};
 use crate::command::stack::keep::copy_image;
 
 const FILE: &str = "
@@ -322,6 +324,87 @@ async fn a_kept_image_gives_the_spec_that_its_build_gave() {
         copy_image(&deployed[0].template, &mut planned[0].template);
         assert_eq!(planned, deployed);
     }
+}
+
+/// Builds `text` for a stack whose `web` runs the same build after `edit`. Returns that spec, and the new specs.
+async fn rebuild(text: &str, mode: BuildMode, edit: fn(&mut ServiceSpec)) -> (ServiceSpec, Vec<ServiceSpec>) {
+    let folder = tempfile::tempdir().unwrap();
+    let (builds, mut services) = load_text(folder.path(), text);
+    let docker = fake_docker(folder.path(), 0);
+    let mut built = build_all(&docker, &builds, &mut services, mode).await.unwrap();
+    let mut web = services.last().unwrap().clone();
+    edit(&mut web);
+    let running = BTreeMap::from([(web.name.clone(), web.clone())]);
+    keep_running_names(&docker, &mut built, &mut services, &running)
+        .await
+        .unwrap();
+    for service in services
+        .iter()
+        .filter(|service| built[&service.name].needs_upload())
+    {
+        // A node that lacks the image gets it under the name in the spec.
+        let image = &service.template.container.image;
+        assert_eq!(built[&service.name].image, *image);
+        assert!(
+            calls_of(folder.path(), "tag")
+                .iter()
+                .any(|call| call.ends_with(image.as_str()))
+        );
+    }
+    (web, services)
+}
+
+fn rename(service: &mut ServiceSpec) {
+    service.template.container.image.insert_str(0, "other-");
+}
+
+fn take_from_staging(service: &mut ServiceSpec) {
+    rename(service);
+    let labels = &mut service.template.container.labels;
+    labels.insert(IMAGE_SOURCE_LABEL.to_owned(), "staging".to_owned());
+}
+
+#[tokio::test]
+async fn a_build_of_the_running_content_changes_no_spec() {
+    let named = "services: {web: {build: ., image: r.example/app}}";
+    for (text, mode) in [
+        ("services: {web: {build: .}}", BuildMode::Local),
+        (named, BuildMode::Ship),
+        (named, BuildMode::Push),
+    ] {
+        let (web, services) = rebuild(text, mode, take_from_staging).await;
+        assert_eq!(services, [web], "{mode:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_service_that_joins_a_build_gets_the_running_upload() {
+    let text = "services: {api: {build: .}, web: {build: .}}";
+    let (web, services) = rebuild(text, BuildMode::Local, rename).await;
+    assert_eq!(services[0].template.container.image, web.template.container.image);
+    assert_eq!(services[1], web);
+
+    let (web, services) = rebuild(text, BuildMode::Local, take_from_staging).await;
+    assert!(services[0].template.container.image.starts_with("st-api:"));
+    assert_eq!(services[1], web);
+}
+
+#[tokio::test]
+async fn new_content_or_a_new_registry_replaces_the_running_image() {
+    let text = "services: {web: {build: ., image: r.example/app}}";
+    let older = |web: &mut ServiceSpec| {
+        "r.example/app:latest-ffffffffffff".clone_into(&mut web.template.container.image);
+    };
+    let (web, services) = rebuild(text, BuildMode::Ship, older).await;
+    assert_ne!(services[0].template, web.template);
+
+    let elsewhere = |web: &mut ServiceSpec| {
+        rename(web);
+        let image = web.template.container.image.clone();
+        web.settings.labels.insert(IMAGE_LABEL.to_owned(), image);
+    };
+    let (_, services) = rebuild(text, BuildMode::Push, elsewhere).await;
+    assert_eq!(services[0].template.container.image, "r.example/app");
 }
 
 #[tokio::test]
