@@ -23,6 +23,7 @@ use shoal_text::image;
 
 use crate::command::images::{ImageResolver, resolved_image_of, set_resolved_image};
 use crate::command::stack::deploy::print_plan;
+use crate::command::stack::history::restored_secrets;
 use crate::command::{failover, warn};
 use crate::flags::{self, FlagScope};
 
@@ -369,6 +370,7 @@ pub(crate) async fn rollback(session: &Session, args: ServiceRollbackArgs) -> an
     warn(&response.warnings);
     args.wait.print_accepted(&format!("{}\n", args.service));
     if let Some(before) = before {
+        warn(&restored_secrets(&mut cluster, &before).await);
         warn_about_interruption(&mut cluster, &before.row).await;
     }
     wait::services(&mut cluster, vec![response.id], Goal::Settled, args.wait).await

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::json;
-use shoal_client::api::{ClusterClient, DeployResult, RollbackOptions};
+use shoal_client::api::{ClusterClient, DeployResult, RollbackOptions, ServiceDetail, StackChange};
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
 use shoal_client::view::stack::{action_label, running_revision, status_label};
@@ -153,12 +153,26 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
     if args.dry_run {
         let planned = cluster.rollback_stack(&args.stack, options, true).await?;
         warn(&planned.warnings);
+        warn(&plan::secrets::in_plan(&planned));
         warn(&plan::interruption::in_plan(&planned));
         print_plan(&plan::from_deployment(&planned), args.wait.format);
         return Ok(Exit::Success);
     }
-    let result = replicas::track_changes(&mut cluster, &args.stack, async |cluster, _| {
-        cluster.rollback_stack(&args.stack, options, false).await
+    let result = replicas::track_changes(&mut cluster, &args.stack, async |cluster, rows| {
+        // A failed read must not prevent a rollback.
+        let before = cluster
+            .service_details(&Vec::from_iter(rows))
+            .await
+            .unwrap_or_default();
+        let mut result = cluster.rollback_stack(&args.stack, options, false).await?;
+        for old in &before {
+            let id = old.row.service.id.text();
+            let is_changed = |change: &StackChange| change.id == id && change.action != "unchanged";
+            if result.changes.iter().any(is_changed) {
+                result.warnings.extend(restored_secrets(cluster, old).await);
+            }
+        }
+        Ok(result)
     });
     let result = result.await?;
     warn(&result.warnings);
@@ -167,6 +181,15 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
         return Ok(Exit::Success);
     }
     outcome::wait_and_report(&mut cluster, &args.stack, &result, goals(&result), args.wait).await
+}
+
+/// Returns the warnings about the secrets that a rollback has restored to the service `before`. The rollback is committed,
+/// so a failed read is not an error.
+pub(crate) async fn restored_secrets(cluster: &mut ClusterClient, before: &ServiceDetail) -> Vec<String> {
+    let Ok(after) = cluster.service(&before.row.service.id.text()).await else {
+        return Vec::new();
+    };
+    plan::secrets::restored(&before.spec(), &after.spec())
 }
 
 /// Selects the condition to wait for, by service id. Updated services get `Goal::Settled`, for which a
