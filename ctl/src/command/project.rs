@@ -182,9 +182,15 @@ async fn project_services(
     requested: &[String],
 ) -> anyhow::Result<Vec<String>> {
     match stack_services(cluster, stack, requested).await {
-        Err(error) if error.is::<NotFound>() => anyhow::bail!(
-            "{error}\ndeploy the project with `shoal deploy`, or pass the name of its stack with -p"
-        ),
+        Err(error) if error.is::<NotFound>() => {
+            let remedy = match cluster.stacks(Vec::new()).await.unwrap_or_default().is_empty() {
+                true => "deploy the project with `shoal deploy`",
+                false => {
+                    "select a stack from `shoal stack ls` with -p, or deploy the project with `shoal deploy`"
+                }
+            };
+            anyhow::bail!("{error}\n{remedy}")
+        }
         result => result,
     }
 }

@@ -154,7 +154,23 @@ async fn errors_name_the_remedy() {
         "GetStack" => Err(Status::not_found("stack not found")),
         _ => Ok(Vec::new()),
     });
-    assert_exit(&output.await, FAILURE, "deploy the project with `shoal deploy`");
+    assert_exit(&output.await, FAILURE, "\ndeploy the project with `shoal deploy`");
+
+    let row = wire::StackRow {
+        stack: Some(wire::Stack::decode(stack(&[]).as_slice()).expect("the stack is valid")),
+        ..wire::StackRow::default()
+    };
+    let listing = wire::ListStacksResponse { stacks: vec![row] };
+    let output = run("ps", move |method| match method {
+        "GetStack" => Err(Status::not_found("stack not found")),
+        "ListStacks" => Ok(listing.encode_to_vec()),
+        _ => Ok(Vec::new()),
+    });
+    assert_exit(
+        &output.await,
+        FAILURE,
+        "\nselect a stack from `shoal stack ls` with -p",
+    );
 }
 
 #[tokio::test]
