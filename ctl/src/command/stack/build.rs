@@ -19,12 +19,12 @@ use shoal_client::exit::usage_error;
 use shoal_compose::build::{self, BuildPlatform, ImageBuild};
 use shoal_proto::digest::Digest;
 use shoal_proto::object::service::{Platform, ServiceSpec};
-use shoal_proto::spec::container::PullPolicy;
+use shoal_proto::spec::container::{ContainerSpec, PullPolicy};
 use shoal_proto::spec::image::{IMAGE_SOURCE_LABEL, UPLOAD_ID_CHARS, to_familiar};
 
 use self::docker::BuildRun;
 pub(super) use self::docker::DockerCli;
-use super::keep::{copy_image, has_same_content, keeps_image};
+use super::keep::{copy_image, keeps_image};
 
 /// Container label with the ID of a locally built image that has no digest. A rebuild changes the label and
 /// so replaces the tasks.
@@ -76,14 +76,29 @@ enum ImagePlace {
     Engine(String),
     /// The registry has the image with this digest.
     Registry(String),
-    /// The deploy uploads it. These are the local tags of its platforms, with the local Engine's first.
-    Upload(Vec<(Platform, String)>),
+    /// The deploy uploads it.
+    Upload {
+        /// The local tags of its platforms, with the local Engine's first.
+        tags: Vec<(Platform, String)>,
+        /// The image IDs of its platforms, in the file's order.
+        ids: Vec<String>,
+    },
 }
 
 impl BuiltImage {
     /// Returns whether the deploy must upload the image.
     pub(super) const fn needs_upload(&self) -> bool {
-        matches!(self.place, ImagePlace::Upload(_))
+        matches!(self.place, ImagePlace::Upload { .. })
+    }
+
+    /// Returns whether `container` runs an upload of this content, under any name.
+    fn is_upload_in(&self, container: &ContainerSpec) -> bool {
+        let (ImagePlace::Upload { ids, .. }, Some((name, _))) =
+            (&self.place, container.image.rsplit_once('-'))
+        else {
+            return false;
+        };
+        container.is_uploaded() && container.image == upload_tag(name, ids)
     }
 
     /// Runs `action` while the image's local tag names the build for a node's platform. The tag then returns to the
@@ -94,7 +109,7 @@ impl BuiltImage {
         (os, arch): (&str, &str),
         action: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
-        let ImagePlace::Upload(tags) = &self.place else {
+        let ImagePlace::Upload { tags, .. } = &self.place else {
             return action.await;
         };
         let index = tags.iter().position(|(platform, _)| platform.runs_on(os, arch));
@@ -118,7 +133,7 @@ impl BuiltImage {
         match &self.place {
             ImagePlace::Registry(digest) => container.image_digest = Some(digest.clone()),
             // The image is in no registry, so the nodes must not try to pull it.
-            ImagePlace::Upload(_) => container.pull = PullPolicy::Never,
+            ImagePlace::Upload { .. } => container.pull = PullPolicy::Never,
             ImagePlace::Engine(id) => {
                 anstream::eprintln!(
                     "warning: {}: {} was built locally and not pushed, so only a node that uses this \
@@ -191,14 +206,13 @@ pub(super) async fn keep_running_names(
             continue;
         };
         let offered = &service.template.container;
-        let own = running
-            .get(&service.name)
-            .filter(|current| keeps_image(current, service, offered));
+        let own = running.get(&service.name).filter(|current| {
+            result.is_upload_in(&current.template.container) || keeps_image(current, service, offered)
+        });
         let is_shared = |other: &&ServiceSpec| {
             let container = &other.template.container;
-            result.needs_upload()
+            result.is_upload_in(container)
                 && fresh.get(&other.name).is_some_and(|its| its.image == result.image)
-                && has_same_content(container, offered)
                 // The caller may lack the right to send another stack's image.
                 && !container.labels.contains_key(IMAGE_SOURCE_LABEL)
         };
@@ -265,27 +279,26 @@ impl<'a> ImageBuilder<'a> {
             [] => vec![platforms],
             _ => platforms.chunks(1).collect(),
         };
-        let (mut tags, mut ids) = (Vec::new(), String::new());
+        let (mut tags, mut ids) = (Vec::new(), Vec::new());
         for target in each {
             self.load_bases(name, target).await?;
             self.load(name, target).await?;
             let (id, native) = self.docker.inspect(image).await?;
             let tag = content_tag(image, &id);
-            ids.push_str(&id);
+            ids.push(id);
             self.docker.tag(image, &tag).await?;
             tags.push((target.first().map_or(native, |built| built.platform.clone()), tag));
         }
         let platforms = tags.iter().map(|(platform, _)| platform.clone()).collect();
-        let mut tagged = tags[0].1.clone();
+        let tagged = upload_tag(image, &ids);
         if tags.len() > 1 {
-            tagged = content_tag(image, &Digest::of(ids.as_bytes()).to_string());
             let local = self.docker.architecture().await?;
             tags.sort_by_key(|(platform, _)| !platform.runs_on("linux", &local));
             self.docker.tag(&tags[0].1, &tagged).await?;
         }
         Ok(BuiltImage {
             image: tagged,
-            place: ImagePlace::Upload(tags),
+            place: ImagePlace::Upload { tags, ids },
             platforms,
         })
     }
@@ -350,6 +363,15 @@ fn validate_push_targets<'a>(builds: impl Iterator<Item = (&'a str, &'a ImageBui
         Vec::from_iter(names).join(", ")
     );
     Err(usage_error(message))
+}
+
+/// Returns the tag of an upload of `image` whose platforms have the image IDs `ids`.
+fn upload_tag(image: &str, ids: &[String]) -> String {
+    if let [id] = ids {
+        return content_tag(image, id);
+    }
+    let all = String::from_iter(ids.iter().map(|id| content_tag(image, id)));
+    content_tag(image, &Digest::of(all.as_bytes()).to_string())
 }
 
 /// Appends the start of the image ID to the tag, as in `shop-api:2-0123456789ab`. The name then changes, and

@@ -86,7 +86,8 @@ fn running_build<'r>(
 }
 
 /// Returns whether two images are known to be identical, whatever their names. An upload differs from an image in a
-/// registry, because the nodes get them from different places.
+/// registry, because the nodes get them from different places. The tag of an upload for several platforms depends on
+/// its name, so only equal names match there.
 pub(super) fn has_same_content(a: &ContainerSpec, b: &ContainerSpec) -> bool {
     let id = |container: &ContainerSpec| match container.is_uploaded() {
         true => Some(String::from_iter(

@@ -12,9 +12,13 @@ use shoal_compose::build::ImageSource;
 use shoal_compose::{ComposeInput, LoadOptions};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::stack::IMAGE_LABEL;
+use shoal_proto::spec::container::{ContainerSpec, PullPolicy};
 use shoal_proto::spec::image::IMAGE_SOURCE_LABEL;
 
-use super::{BUILT_LABEL, BuildMode, DockerCli, build_all, content_tag, keep_running_names};
+use super::{
+    BUILT_LABEL, BuildMode, BuiltImage, DockerCli, ImagePlace, build_all, content_tag, keep_running_names,
+    upload_tag,
+};
 use crate::command::stack::keep::copy_image;
 
 const FILE: &str = "
@@ -497,5 +501,26 @@ fn appends_the_image_id_to_the_tag() {
         (&long, format!("shop:{}-0123456789ab", "t".repeat(115))),
     ] {
         assert_eq!(content_tag(image, id), expected);
+    }
+}
+
+#[test]
+fn recognises_an_upload_for_several_platforms_under_another_name() {
+    let ids = ["1", "2", "3"].map(|digit| digit.repeat(64));
+    let built = BuiltImage {
+        image: upload_tag("st-api", &ids[..2]),
+        place: ImagePlace::Upload {
+            tags: Vec::new(),
+            ids: ids[..2].to_vec(),
+        },
+        platforms: Vec::new(),
+    };
+    for (running, expected) in [(&ids[..2], true), (&ids[1..], false)] {
+        let container = ContainerSpec {
+            image: upload_tag("st-web", running),
+            pull: PullPolicy::Never,
+            ..ContainerSpec::default()
+        };
+        assert_eq!(built.is_upload_in(&container), expected);
     }
 }
