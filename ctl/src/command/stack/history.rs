@@ -167,7 +167,7 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
         let mut result = cluster.rollback_stack(&args.stack, options, false).await?;
         for old in &before {
             let id = old.row.service.id.text();
-            let is_changed = |change: &StackChange| id == change.id && change.action != "unchanged";
+            let is_changed = |change: &StackChange| id == *change.id && change.action != "unchanged";
             if result.changes.iter().any(is_changed) {
                 result.warnings.extend(restored_secrets(cluster, old).await);
             }
