@@ -10,6 +10,7 @@ mod prompt;
 mod sharing;
 mod tunnel;
 
+use std::fs::File;
 use std::io::IsTerminal as _;
 use std::os::fd::OwnedFd;
 
@@ -29,9 +30,13 @@ pub enum Prompts {
 }
 
 impl Prompts {
-    /// Allows prompts if a person can see them.
+    /// Allows prompts if a person can answer them. They use the controlling terminal, which stops a background job that
+    /// reads from it. A command with neither its input nor its errors on a terminal is taken to be unattended.
     pub fn detect() -> Self {
-        if std::io::stderr().is_terminal() {
+        let uses_terminal = std::io::stdin().is_terminal() || std::io::stderr().is_terminal();
+        let is_foreground =
+            |terminal: File| rustix::termios::tcgetpgrp(terminal) == Ok(rustix::process::getpgrp());
+        if uses_terminal && open_terminal().is_ok_and(is_foreground) {
             Self::Allowed
         } else {
             Self::Never
@@ -44,6 +49,11 @@ impl Prompts {
             Self::Never => &["-o", "BatchMode=yes"],
         }
     }
+}
+
+/// Opens the controlling terminal, whatever the standard streams are redirected to.
+pub fn open_terminal() -> std::io::Result<File> {
+    File::options().read(true).write(true).open("/dev/tty")
 }
 
 /// Connects the standard input and output of `command` to the returned stream.

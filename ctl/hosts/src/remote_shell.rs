@@ -10,7 +10,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, bail};
 use shoal_client::ssh::{
     Destination, MASTER_ONLY, PromptNeeded, PromptTurn, Prompts, SHARED_TIMEOUT, SshSettings, attach_stream,
-    failure, lend_connection, share_jump_host,
+    failure, lend_connection, open_terminal, share_jump_host,
 };
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -150,8 +150,9 @@ impl RemoteShell {
         self.elevation = Elevation::Sudo;
         let mut result = self.try_sudo().await;
         if prompts == Prompts::Allowed && result.as_ref().is_err_and(anyhow::Error::is::<PromptNeeded>) {
-            anstream::eprint!("sudo password of {}: ", self.destination);
-            let password = tokio::task::spawn_blocking(|| console::Term::stderr().read_secure_line());
+            let terminal = console::Term::read_write_pair(open_terminal()?, open_terminal()?);
+            terminal.write_str(&format!("sudo password of {}: ", self.destination))?;
+            let password = tokio::task::spawn_blocking(move || terminal.read_secure_line());
             self.elevation = Elevation::SudoWithPassword(password.await??);
             result = self.try_sudo().await;
         }

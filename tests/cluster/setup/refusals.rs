@@ -152,7 +152,7 @@ fn sudo_password_is_asked_only_on_a_terminal(bed: &Bed) -> Result<()> {
         &["bob@h2: the user cannot become root (sudo: a password is required)"],
     )?;
     let typed = "rm -f screen; (timeout 100 sh -c 'until grep -qs password screen; do sleep 0.2; done; sleep 1'; echo 'open sesame') | \
-        script -qfec 'shoal cluster create --dry-run bob@h2' screen";
+        script -qfec 'shoal cluster create --dry-run bob@h2 2>errors' screen";
     let assert_asked = || -> Result<()> {
         let output = workstation(bed).exec(typed)?;
         assert_output(&output, 0, &["sudo password of bob@h2", "create the cluster"]);
@@ -194,6 +194,9 @@ fn password_login_and_ufw_are_handled_with_prompts(bed: &Bed) -> Result<()> {
             "--open-firewall",
         ],
     )?;
+    // The job's standard error is the terminal.
+    let in_background = "script -qec 'set -m; shoal cluster create --dry-run eve@h1 & wait $!' /dev/null";
+    assert_output(&workstation(bed).exec(in_background)?, 1, &["prompt was skipped"]);
     let typed = "rm -f screen; answer() { timeout 200 sh -c \"until grep -qs '$1' screen; do sleep 0.2; done; sleep 1\"; echo \"$2\"; }; \
         (answer password 'open sesame'; answer 'a firewall blocks' y; \
         timeout 400 sh -c 'until [ $(grep -c password: screen) = 2 ]; do sleep 0.2; done; sleep 1'; echo 'open sesame') | \

@@ -236,7 +236,7 @@ impl ConnectTarget {
 /// Connects to the first of `addresses` that responds. `origin` names their source in the error.
 async fn dial_any(
     origin: &str,
-    addresses: Vec<String>,
+    mut addresses: Vec<String>,
     credentials: &LiveCredentials,
     mode: ConnectMode,
 ) -> anyhow::Result<(String, Channel)> {
@@ -265,6 +265,8 @@ async fn dial_any(
         && errors.iter().any(anyhow::Error::is::<ssh::PromptNeeded>)
     {
         errors.clear();
+        // The same host asks in every command.
+        addresses.sort();
         for address in addresses {
             match route::dial(&address, credentials, Prompts::Allowed).await {
                 Ok(channel) => return Ok((address, channel)),

@@ -4,7 +4,7 @@ use std::io;
 
 use anyhow::anyhow;
 
-use super::Destination;
+use super::{Destination, Prompts};
 
 /// The server's response to a forwarding request that its configuration forbids.
 pub(crate) const FORWARDING_PROHIBITED: &str = "administratively prohibited";
@@ -24,6 +24,10 @@ pub fn not_started(error: io::Error) -> anyhow::Error {
 
 /// Explains why `ssh` failed, from its standard error.
 pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
+    explain_with(destination, stderr, Prompts::detect())
+}
+
+fn explain_with(destination: &Destination, stderr: &str, prompts: Prompts) -> anyhow::Error {
     let lines = || stderr.lines().map(str::trim).filter(|line| !line.is_empty());
     let line_with = |text: &str| lines().find(|line| line.contains(text));
     let url = destination.url();
@@ -54,7 +58,15 @@ pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
         let cause = line.rsplit(": ").next().unwrap_or(line);
         anyhow!("SSH works, but the manager does not accept connections ({cause})")
     } else if let Some(line) = line_with("Permission denied") {
-        PromptNeeded(format!("{line} Check the user, and that `ssh {url}` logs in")).into()
+        let accepts_password = line.contains("password") || line.contains("keyboard-interactive");
+        PromptNeeded(match prompts {
+            Prompts::Never if accepts_password => format!(
+                "{line} The password prompt was skipped, because the command runs in the background or without a \
+                 terminal: run it on a terminal, or set up a key for `ssh {url}`"
+            ),
+            _ => format!("{line} Check the user, and that `ssh {url}` logs in"),
+        })
+        .into()
     } else {
         let cause = line_with("ssh: ").or_else(|| lines().next_back());
         let cause = cause.filter(|line| !line.contains(PROXY_PEER));
@@ -65,7 +77,22 @@ pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use super::{PromptNeeded, explain};
+    use super::{PromptNeeded, Prompts, explain, explain_with};
+
+    #[test]
+    fn reports_a_skipped_password_prompt() {
+        let stderr = "ann@a: Permission denied (publickey,password).";
+        for (prompts, expected) in [
+            (Prompts::Never, "prompt was skipped"),
+            (Prompts::Allowed, "Check the user"),
+        ] {
+            let error = explain_with(&"ann@a".parse().unwrap(), stderr, prompts);
+            assert!(
+                error.is::<PromptNeeded>() && error.to_string().contains(expected),
+                "{error}"
+            );
+        }
+    }
 
     #[test]
     fn gives_the_cause_and_the_remedy() {
