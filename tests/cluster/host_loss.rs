@@ -42,6 +42,7 @@ shoal_tests::scenarios!(
         reboots_continue_after_an_interruption_and_fail_no_request,
         second_reboot_waits_for_a_slow_replica_and_keeps_a_new_availability,
         password_is_asked_visibly_once_before_a_reboot_and_once_after_it,
+        node_returns_without_a_prompt_if_another_manager_is_listed,
     ]
 );
 
@@ -245,21 +246,58 @@ fn second_reboot_waits_for_a_slow_replica_and_keeps_a_new_availability(bed: &Bed
     shoal(bed, "service scale shop_slow=0")?.ok().map(drop)
 }
 
-/// The connection to the cluster goes through the rebooted host too.
+/// Returns a script that runs `command` on a terminal, and answers its first two password prompts.
+fn with_two_passwords(command: &str) -> String {
+    format!(
+        "rm -f screen; for n in 1 2; do \
+         timeout 200 sh -c \"until [ \\$(cat screen | grep -c password:) -ge $n ]; do sleep 0.2; done; sleep 1\"; \
+         echo 'open sesame'; done | TERM=xterm script -qfec '{command}' screen"
+    )
+}
+
+/// The connection to the cluster starts at the rebooted host. The command's output is not on the terminal.
+fn node_returns_without_a_prompt_if_another_manager_is_listed(bed: &Bed) -> Result<()> {
+    for host in [bed.host(2), bed.host(3)] {
+        ssh::add_user(host, "ops", "NOPASSWD: ALL")?;
+        host.sh("echo 'ops:open sesame' | chpasswd && mv /home/ops/.ssh /home/ops/keys")?;
+    }
+    workstation(bed).wait_sh("a healthy cluster", TIMEOUT, "shoal node reboot h2 --dry-run")?;
+    let typed =
+        with_two_passwords("shoal --host ssh://ops@h3,ssh://ops@h2 node reboot --force h2=ops@h2 2>&1 | cat");
+    let output = workstation(bed).exec_with_timeout(TIMEOUT, &typed);
+    // The context has saved this login.
+    bed.host(2).sh("mv /home/ops/keys /home/ops/.ssh")?;
+    let screen = output?.text();
+    let (before, after) = screen.split_once(": draining").unwrap_or_default();
+    let prompts = Vec::from_iter(before.lines().filter(|line| line.contains("password:")));
+    assert!(
+        matches!(prompts[..], [first, second] if first.contains("ops@h2") && second.contains("ops@h3")),
+        "{screen}"
+    );
+    assert!(
+        after.contains("rebooted 1 host") && !after.contains("password:"),
+        "{screen}"
+    );
+    Ok(())
+}
+
+/// The only connection to the cluster goes through the rebooted host.
 fn password_is_asked_visibly_once_before_a_reboot_and_once_after_it(bed: &Bed) -> Result<()> {
     let host = bed.host(3);
     ssh::add_user(host, "eve", "NOPASSWD: ALL")?;
     host.sh("echo 'eve:open sesame' | chpasswd && mv /home/eve/.ssh /home/eve/keys")?;
     workstation(bed).wait_sh("a healthy cluster", TIMEOUT, "shoal node reboot h3 --dry-run")?;
-    let typed = "rm -f screen; for n in 1 2; do \
-        timeout 200 sh -c \"until [ \\$(cat screen | grep -c password:) -ge $n ]; do sleep 0.2; done; sleep 1\"; \
-        echo 'open sesame'; done | \
-        TERM=xterm script -qfec 'shoal --host ssh://eve@h3 node reboot --force h3=eve@h3' screen";
-    let output = workstation(bed).exec_with_timeout(TIMEOUT, typed);
+    let typed = with_two_passwords("shoal --host ssh://eve@h3 node reboot --force h3=eve@h3");
+    let output = workstation(bed).exec_with_timeout(TIMEOUT, &typed);
     // The context has saved this login.
     host.sh("mv /home/eve/keys /home/eve/.ssh")?;
     let output = output?;
-    assert_output(&output, 0, &["rebooted 1 host"]);
+    let expected = [
+        "stay at the terminal",
+        "stays drained until this login",
+        "rebooted 1 host",
+    ];
+    assert_output(&output, 0, &expected);
     // A spinner would be drawn between a prompt and the end of its line.
     let screen = output.text();
     let is_intact = |line: &&str| line.trim_end().ends_with("password:");

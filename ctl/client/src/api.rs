@@ -83,7 +83,7 @@ pub use types::{
 };
 pub use watch::ChangeWatcher;
 
-use self::connect::ConnectMode;
+use self::connect::{ConnectMode, ManagerConnection};
 use crate::exit::{Exit, ExitError};
 
 /// Metadata key of a stale response: the milliseconds for which the manager has had no leader or no space for
@@ -230,12 +230,34 @@ impl ClusterClient {
         self.reconnect(ConnectMode::Fast).await
     }
 
+    /// Returns the addresses at which this client looks for a manager, or `None` on a socket.
+    pub fn addresses(&self) -> anyhow::Result<Option<Vec<String>>> {
+        self.target.addresses()
+    }
+
+    /// Connects to one of `addresses`, unless the connection already uses one. The login may prompt.
+    pub async fn move_to(&mut self, addresses: Vec<String>) -> anyhow::Result<()> {
+        if self
+            .address
+            .as_ref()
+            .is_some_and(|address| !addresses.contains(address))
+        {
+            let target = self.target.clone().with_addresses(addresses);
+            self.use_connection(target.connect(None, ConnectMode::Full).await?);
+        }
+        Ok(())
+    }
+
     async fn reconnect(&mut self, mode: ConnectMode) -> anyhow::Result<()> {
         let connection = self.target.connect(self.address.as_deref(), mode).await?;
+        self.use_connection(connection);
+        Ok(())
+    }
+
+    fn use_connection(&mut self, connection: ManagerConnection) {
         self.control = control_client(connection.channel.clone());
         self.channel = connection.channel;
         self.address = connection.address;
-        Ok(())
     }
 
     /// Calls an RPC with retries. `method` receives the gRPC client and the request, which callers name `c`

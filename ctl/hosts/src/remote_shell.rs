@@ -40,6 +40,7 @@ const MARK_START: &str = r#"head -c 1 /dev/zero; exec "$@""#;
 const SSH_FAILED: i32 = 255;
 
 /// How the login user becomes root.
+#[derive(Clone)]
 enum Elevation {
     NotNeeded,
     Sudo,
@@ -66,6 +67,17 @@ impl RemoteShell {
         let _turn = PromptTurn::take(prompts).await;
         let (mut shell, is_root) = Self::log_in(destination, prompts).await?;
         if !is_root {
+            shell.elevate(prompts).await?;
+        }
+        Ok(shell)
+    }
+
+    /// Like [`Self::open`], for another login to the same host. Asks for the password of `sudo` only if that has changed.
+    pub(crate) async fn reopen(&self, prompts: Prompts) -> anyhow::Result<Self> {
+        let _turn = PromptTurn::take(prompts).await;
+        let (mut shell, is_root) = Self::log_in(&self.destination, prompts).await?;
+        shell.elevation = self.elevation.clone();
+        if !is_root && shell.try_sudo().await.is_err() {
             shell.elevate(prompts).await?;
         }
         Ok(shell)
@@ -139,11 +151,6 @@ impl RemoteShell {
     /// Returns whether the connection is still open. The master deletes its socket when it exits.
     pub(crate) fn is_connected(&self) -> bool {
         self.socket.exists()
-    }
-
-    /// Returns whether another login could prompt for a jump host's password, even while this host is down.
-    pub(crate) fn may_prompt_for_jump_host(&self) -> bool {
-        self.settings.check_unattended().is_err()
     }
 
     async fn elevate(&mut self, prompts: Prompts) -> anyhow::Result<()> {

@@ -194,6 +194,31 @@ impl ConnectTarget {
         }
     }
 
+    /// Returns the addresses that [`Self::connect`] chooses from, or `None` for a socket.
+    pub(super) fn addresses(&self) -> anyhow::Result<Option<Vec<String>>> {
+        Ok(match self {
+            Self::Socket(_) => None,
+            Self::Credential(credential) => Some(credential.managers.clone()),
+            Self::Context {
+                host_addresses: Some(addresses),
+                ..
+            } => Some(addresses.clone()),
+            Self::Context { name, folder, .. } => {
+                Some(StoredContext::load(name, folder)?.membership.managers)
+            }
+        })
+    }
+
+    /// Returns the same cluster with other addresses.
+    pub(super) fn with_addresses(mut self, addresses: Vec<String>) -> Self {
+        match &mut self {
+            Self::Socket(_) => {}
+            Self::Credential(credential) => credential.managers = addresses,
+            Self::Context { host_addresses, .. } => *host_addresses = Some(addresses),
+        }
+        self
+    }
+
     /// Renews the context's certificate if its root CAs differ from `roots_pem`. `channel` was authenticated
     /// with the old roots.
     pub(super) async fn renew_if_roots_changed(

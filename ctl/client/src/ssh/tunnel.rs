@@ -44,6 +44,16 @@ impl SshTunnel {
         Self { destination, manager }
     }
 
+    /// Returns the SSH server's host.
+    pub fn server(&self) -> &str {
+        &self.destination.host
+    }
+
+    /// Returns the manager's `host:port`, as the SSH server reaches it.
+    pub fn manager(&self) -> &str {
+        &self.manager
+    }
+
     /// Fails if a login is needed, and cannot be tried without prompts.
     pub(crate) async fn check_unattended(&self) -> anyhow::Result<()> {
         let settings = SshSettings::read(&self.destination).await;

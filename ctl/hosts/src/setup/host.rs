@@ -69,6 +69,15 @@ impl<'p> Host<'p> {
         progress: &'p HostProgress,
     ) -> anyhow::Result<Self> {
         let shell = RemoteShell::open(&argument.destination, prompts).await?;
+        Self::with_shell(shell, argument, prompts, progress).await
+    }
+
+    async fn with_shell(
+        shell: RemoteShell,
+        argument: &HostArgument,
+        prompts: Prompts,
+        progress: &'p HostProgress,
+    ) -> anyhow::Result<Self> {
         Ok(Self {
             argument: argument.clone(),
             label: argument.destination.to_string(),
@@ -255,19 +264,17 @@ impl<'p> Host<'p> {
         self.shell.is_connected()
     }
 
-    /// Returns whether [`Self::reconnect`] could prompt even while the host is down.
-    pub fn may_prompt_for_jump_host(&self) -> bool {
-        self.shell.may_prompt_for_jump_host()
-    }
-
-    /// Logs in again, and reads the facts anew.
-    pub async fn reconnect(&self) -> anyhow::Result<Self> {
-        match Self::open(&self.argument, Prompts::Never, self.progress).await {
+    /// Logs in again, and reads the facts anew. Prints `warning` before the first prompt.
+    pub async fn reconnect(&self, warning: &str) -> anyhow::Result<Self> {
+        let (shell, prompts) = match self.shell.reopen(Prompts::Never).await {
             Err(error) if error.is::<PromptNeeded>() && Prompts::detect() == Prompts::Allowed => {
-                Self::open(&self.argument, Prompts::Allowed, self.progress).await
+                self.progress
+                    .print_warnings(&self.label, &format!("warning: {warning}"));
+                (self.shell.reopen(Prompts::Allowed).await?, Prompts::Allowed)
             }
-            result => result,
-        }
+            result => (result?, Prompts::Never),
+        };
+        Self::with_shell(shell, &self.argument, prompts, self.progress).await
     }
 
     /// Reads the host's current membership.

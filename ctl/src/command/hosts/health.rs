@@ -35,6 +35,15 @@ pub(crate) async fn check_returned(
             "its status is `{state}`: see `journalctl -u shoal-manager` there"
         );
     }
+    check_rejoined(cluster, before, epoch).await
+}
+
+/// Like [`check_returned`], but needs no login, and checks only what the cluster reports.
+pub(crate) async fn check_rejoined(
+    cluster: &mut ClusterClient,
+    before: &NodeRow,
+    epoch: u64,
+) -> anyhow::Result<()> {
     let rows = cluster.nodes(vec![format!("id={}", before.node.id)]).await?;
     let row = rows.first().context("its node was removed")?;
     check_agent(row)?;

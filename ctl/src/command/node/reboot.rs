@@ -4,6 +4,7 @@
 //! so that the leadership moves once.
 
 mod mark;
+mod route;
 mod visit;
 
 use std::collections::BTreeSet;
@@ -141,6 +142,9 @@ async fn reboot(session: &Session, args: NodeRebootArgs) -> anyhow::Result<Exit>
     warn(&warnings);
     if before.managers.len() < 3 && visits.iter().any(|visit| visit.row.manager.is_some()) {
         warn(&["with fewer than three managers, commands and scheduling pause while one reboots".to_owned()]);
+    }
+    for visit in &visits {
+        warn(visit.login_warning(&cluster, &before)?.as_slice());
     }
     if args.dry_run {
         return Ok(Exit::Success);

@@ -1,4 +1,7 @@
-//! The reboot of one host: drain, reboot, unlock, restore the availability, and wait for the cluster's health.
+//! The reboot of one host: drain, reboot, restore the availability, unlock, and wait for the cluster's health.
+//!
+//! If a login may prompt, the command watches the host's return through the cluster. It logs in before it restores the
+//! availability only if that needs no person, or if there is no other way.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,13 +13,14 @@ use shoal_client::api::{ClusterClient, ClusterStatus, NodeRow};
 use shoal_client::clock;
 use shoal_client::exit::{Exit, ExitError};
 use shoal_hosts::setup::{self, Host};
-use shoal_proto::object::node::Availability;
+use shoal_proto::object::node::{Availability, NodeState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::{Task, TaskState};
 
 use super::mark::{LABEL, Mark};
+use super::route::RebootingHost;
 use crate::command::hosts::health::{
-    check_managers, check_no_new_problem, check_returned, has_agent, unlock_key,
+    check_managers, check_no_new_problem, check_rejoined, check_returned, has_agent, unlock_key,
 };
 use crate::command::node::DRAIN;
 
@@ -63,13 +67,83 @@ impl Visit<'_> {
         Ok((staying, interruptions))
     }
 
-    /// Returns the login from after the reboot, unless an earlier run has rebooted the host.
+    /// Returns the addresses at which the cluster can report the node's return without a login to its host. Returns
+    /// `None` if there are none. The list is empty on a socket.
+    fn independent_addresses(
+        &self,
+        cluster: &ClusterClient,
+        status: &ClusterStatus,
+    ) -> anyhow::Result<Option<Vec<String>>> {
+        let node = &self.row.node;
+        let names = [
+            self.host.argument.destination.host.clone(),
+            node.name().into_owned(),
+        ];
+        let host = RebootingHost {
+            names: names
+                .into_iter()
+                .chain(node.status.addr.map(|ip| ip.to_string()))
+                .collect(),
+            is_locked: status.autolock && self.row.manager.is_some(),
+        };
+        if !has_agent(self.row) || (host.is_locked && status.managers.len() < 3) {
+            return Ok(None);
+        }
+        let Some(mut addresses) = cluster.addresses()? else {
+            return Ok(Some(Vec::new()));
+        };
+        addresses.retain(|address| !host.blocks(address));
+        Ok((!addresses.is_empty()).then_some(addresses))
+    }
+
+    /// Returns a warning if the node may stay drained after its reboot until a person answers a prompt.
+    pub(super) fn login_warning(
+        &self,
+        cluster: &ClusterClient,
+        status: &ClusterStatus,
+    ) -> anyhow::Result<Option<String>> {
+        let may_wait = self.host.is_attended
+            && has_agent(self.row)
+            && !self.has_rebooted()
+            && self.independent_addresses(cluster, status)?.is_none();
+        Ok(may_wait.then(|| {
+            format!(
+                "after its reboot, {0} stays drained until a new login, because the command cannot reach the cluster \
+                 without it. If `ssh {1}` prompts, stay at the terminal",
+                self.row.node.name(),
+                self.host.argument.destination.url()
+            )
+        }))
+    }
+
+    /// If a login to the host may prompt, connects to the cluster without the host. Returns a client that keeps that
+    /// connection's SSH login open, so that a reconnection during the reboot needs no prompt.
+    async fn bypass_host(
+        &self,
+        cluster: &mut ClusterClient,
+        terms: &Terms<'_>,
+    ) -> anyhow::Result<Option<ClusterClient>> {
+        if !self.host.is_attended || self.has_rebooted() {
+            return Ok(None);
+        }
+        let Some(addresses) = self.independent_addresses(cluster, terms.before)? else {
+            return Ok(None);
+        };
+        cluster
+            .move_to(addresses)
+            .await
+            .context("its reboot needs a connection to another manager")?;
+        Ok(Some(cluster.clone()))
+    }
+
+    /// Returns the login from after the reboot, if one was needed.
     pub(super) async fn run(
         &self,
         cluster: &mut ClusterClient,
         terms: &Terms<'_>,
     ) -> anyhow::Result<Option<Host<'_>>> {
         let id = self.id();
+        let bypass = self.bypass_host(cluster, terms).await?;
         let staying = match self.has_rebooted() {
             true => Vec::new(),
             false => self.wait_for_turn(cluster, terms).await?,
@@ -80,18 +154,28 @@ impl Visit<'_> {
             _ => cluster.node(&id).await?.plan.availability.to_string(),
         };
         let key = unlock_key(cluster, terms.before, self.row).await?;
+        // The mark stays until the cluster is healthy, so that a second run waits for that too.
+        let returned = terms.mark(&availability, "");
         let (mut epoch, mut new_login) = (0, None);
         if !self.has_rebooted() {
             self.drain(cluster, &availability, &staying, terms).await?;
             check_managers(&cluster.status_without_spare().await?.managers)?;
-            epoch = cluster.node(&id).await?.status.epoch;
+            let status = cluster.node(&id).await?.status;
+            epoch = status.epoch;
             self.host.step("rebooting");
             self.host.reboot().await?;
-            // A locked manager may be the only way to the cluster, and needs the login first.
-            if self.host.may_prompt_for_jump_host() && key.is_none() {
-                self.wait_for_agent(cluster, epoch, terms).await?;
+            let mut warning =
+                "the node stays drained until this login, so it restarts no task with a local volume";
+            if bypass.is_some() {
+                terms
+                    .wait(async || self.check_booted(cluster, &status.boot_id).await)
+                    .await?;
+                cluster.update_node(&id, returned.store(&availability)).await?;
+                warning = "its manager stays locked until this login";
             }
-            new_login = Some(terms.wait(async || self.reconnect().await).await?);
+            if bypass.is_none() || key.is_some() {
+                new_login = Some(terms.wait(async || self.reconnect(warning).await).await?);
+            }
         }
         let host = new_login.as_ref().unwrap_or(&self.host);
         if let Some(key) = key {
@@ -99,12 +183,16 @@ impl Visit<'_> {
             terms.wait(async || unlock(host, &key).await).await?;
         }
         host.step("waiting for its daemons");
-        terms
-            .wait(async || check_returned(cluster, host, self.row, epoch).await)
-            .await?;
-        // The mark stays until the cluster is healthy, so that a second run waits for that too.
-        let returned = terms.mark(&availability, "");
-        cluster.update_node(&id, returned.store(&availability)).await?;
+        if bypass.is_some() {
+            terms
+                .wait(async || check_rejoined(cluster, self.row, epoch).await)
+                .await?;
+        } else {
+            terms
+                .wait(async || check_returned(cluster, host, self.row, epoch).await)
+                .await?;
+            cluster.update_node(&id, returned.store(&availability)).await?;
+        }
         host.step("waiting for the cluster's health");
         terms
             .wait(async || check_no_new_problem(cluster, &terms.known_problems).await)
@@ -244,36 +332,27 @@ impl Visit<'_> {
         )
     }
 
-    /// Waits until the node's agent has reconnected, if the cluster can report that without this host. Behind a
-    /// `ProxyCommand` or several jump hosts, each earlier attempt to log in would fail only after a prompt.
-    async fn wait_for_agent(
-        &self,
-        cluster: &mut ClusterClient,
-        epoch: u64,
-        terms: &Terms<'_>,
-    ) -> anyhow::Result<()> {
-        if !has_agent(self.row) || (self.row.manager.is_some() && terms.before.managers.len() < 3) {
+    /// Checks that the node is ready, and that its agent has reported another boot than `old_boot_id`.
+    async fn check_booted(&self, cluster: &mut ClusterClient, old_boot_id: &str) -> anyhow::Result<()> {
+        let status = cluster.node(&self.id()).await?.status;
+        if status.boot_id != old_boot_id && status.state == NodeState::Ready {
             return Ok(());
         }
-        terms
-            .wait(async || {
-                ensure!(!self.host.is_connected(), "{NOT_REBOOTED}");
-                ensure!(
-                    cluster.node(&self.id()).await?.status.epoch > epoch,
-                    "it has not come back, or its agent has not reconnected: see `journalctl -u shoal-agent` there"
-                );
-                Ok(())
-            })
-            .await
+        ensure!(!self.host.is_connected(), "{NOT_REBOOTED}");
+        bail!("it has not come back, or its agent has not reconnected: see `journalctl -u shoal-agent` there")
     }
 
-    async fn reconnect(&self) -> anyhow::Result<Host<'_>> {
+    async fn reconnect(&self, warning: &str) -> anyhow::Result<Host<'_>> {
         // A login before the shutdown would cost a prompt, and end at once.
         ensure!(
             !self.host.is_attended || !self.host.is_connected(),
             "{NOT_REBOOTED}"
         );
-        let host = self.host.reconnect().await.context("it has not come back")?;
+        let host = self
+            .host
+            .reconnect(warning)
+            .await
+            .context("it has not come back")?;
         ensure!(host.facts.boot_id != self.host.facts.boot_id, "{NOT_REBOOTED}");
         Ok(host)
     }
