@@ -64,6 +64,10 @@ impl Visit<'_> {
         let mut interruptions = simulation.warnings;
         // For a node that is drained already, the only warning is of that.
         interruptions.retain(|_| self.row.node.plan.availability != Availability::Drain);
+        let reasons = staying.iter_mut().map(|task| &mut task.reason);
+        for text in reasons.chain(&mut interruptions) {
+            *text = before_drain(text, &self.row.node.name());
+        }
         Ok((staying, interruptions))
     }
 
@@ -358,6 +362,13 @@ impl Visit<'_> {
     }
 }
 
+/// Rewords a simulation's reason, which counts the node `name` as drained already.
+fn before_drain(reason: &str, name: &str) -> String {
+    reason
+        .replace("1 node is drained", &format!("{name} is to be rebooted"))
+        .replace("nodes are drained", "nodes are drained or to be rebooted")
+}
+
 /// Checks that no backup or volume move is in progress. The leader directs them all, so any reboot could cut one.
 async fn check_no_transfer(cluster: &mut ClusterClient) -> anyhow::Result<()> {
     let series = cluster.backup_series().await?;
@@ -400,5 +411,21 @@ impl Terms<'_> {
     async fn wait<T>(&self, check: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let result = setup::retry(self.timeout, check).await;
         result.map_err(|error| ExitError::with(Exit::RolloutFailed, format!("{error:#}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::before_drain;
+
+    #[test]
+    fn plan_does_not_call_the_node_drained() {
+        assert_eq!(
+            before_drain(
+                "no suitable node (volume data is on node h1; 1 node is drained)",
+                "h1"
+            ),
+            "no suitable node (volume data is on node h1; h1 is to be rebooted)"
+        );
     }
 }
