@@ -5,7 +5,7 @@ pub mod logs;
 pub(crate) mod name;
 pub(super) mod restart;
 mod scale;
-mod task_id;
+pub(crate) mod task_id;
 pub mod update;
 
 use clap::{Args, Subcommand};

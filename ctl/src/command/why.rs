@@ -20,6 +20,7 @@ use shoal_text::escape;
 
 use self::limits::LimitReport;
 use self::repeats::PrintedReasons;
+use super::service::task_id;
 use super::warn;
 
 /// Text that `--help` prints after the options.
@@ -45,7 +46,13 @@ pub struct WhyArgs {
 pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<Exit> {
     let kind = args.kind.as_deref().unwrap_or_default();
     let mut cluster = session.cluster().await?;
-    let explanation = cluster.why(&args.wanted, kind).await?;
+    let explanation = cluster
+        .why(&args.wanted, kind)
+        .await
+        .map_err(|error| match kind {
+            "" | "task" => task_id::explain_not_found(error, std::slice::from_ref(&args.wanted)),
+            _ => error,
+        })?;
     if matches!(args.output.format, Format::Table) {
         write_stdout(&render_text(&explanation));
     }

@@ -3,6 +3,7 @@
 
 mod last_matches;
 mod output;
+mod slots;
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
@@ -21,6 +22,7 @@ use shoal_text::time::TimeArg;
 
 use self::last_matches::LastMatches;
 use self::output::LineOutput;
+use self::slots::SlotFilter;
 use super::name::StackServices;
 use super::task_id;
 use crate::command::log_filter::LogFilter;
@@ -56,6 +58,14 @@ pub struct LogFlags {
     /// Print the lines without task names
     #[arg(long)]
     raw: bool,
+}
+
+impl LogFlags {
+    /// Returns whether the flags search past lines, by text or by time.
+    fn is_search(&self) -> bool {
+        let filter = &self.filter;
+        !self.follow && (!filter.grep.is_empty() || filter.since.is_some() || filter.until.is_some())
+    }
 }
 
 /// Arguments of `service logs`.
@@ -131,7 +141,11 @@ pub(crate) async fn print_logs(
     let reading = async {
         let mut printer = LogPrinter::new(&flags, until_ns);
         printer.take_tail(&mut options);
-        while let Some(resume) = printer.print(&mut cluster, &requested, options).await? {
+        let mut sources = requested.clone();
+        if flags.is_search() {
+            printer.slots = SlotFilter::widen(&mut cluster, &mut sources).await;
+        }
+        while let Some(resume) = printer.print(&mut cluster, &sources, options).await? {
             options = resume;
         }
         anyhow::Ok(Exit::Success)
@@ -190,6 +204,7 @@ struct LogPrinter<'a> {
     cursor: LogCursor,
     /// The lines that wait for the end of the log, if `--tail` counts matches.
     last_matches: Option<LastMatches>,
+    slots: SlotFilter,
     colours_names: bool,
 }
 
@@ -203,6 +218,7 @@ impl<'a> LogPrinter<'a> {
             unterminated: BTreeMap::new(),
             cursor: LogCursor::default(),
             last_matches: None,
+            slots: SlotFilter::default(),
             colours_names: io::stdout().is_terminal() && io::stderr().is_terminal(),
         }
     }
@@ -223,7 +239,7 @@ impl<'a> LogPrinter<'a> {
         requested: &[String],
         options: LogOptions,
     ) -> anyhow::Result<Option<LogOptions>> {
-        let mut has_partial_log = false;
+        let (mut has_partial_log, mut final_warnings) = (false, Vec::new());
         let (mut has_lines, mut has_unreachable_node, mut unreadable) = (false, false, 0);
         let mut lines = std::pin::pin!(cluster.logs(requested, options).await?);
         let mut output = LineOutput::new();
@@ -236,7 +252,11 @@ impl<'a> LogPrinter<'a> {
                     has_unreachable_node |= gap.is_unreachable;
                     has_partial_log |= gap.is_partial;
                     unreadable += usize::from(!gap.is_of_removed_tasks);
-                    warn(&[gap.message]);
+                    // These notices arrive first, and the lines would push them off the screen.
+                    match gap.is_of_removed_tasks && !options.follow {
+                        true => final_warnings.push(gap.message),
+                        false => warn(&[gap.message]),
+                    }
                     continue;
                 }
                 Err(error) if options.follow && exit::from_error(&error) == Exit::NoManager => {
@@ -250,31 +270,30 @@ impl<'a> LogPrinter<'a> {
                 }
                 line => line?,
             };
+            if !self.slots.is_empty() {
+                self.learn_name(cluster, requested, &line).await;
+                if !self.slots.admits(&line.task, self.name(&line)) {
+                    continue;
+                }
+            }
             has_lines = true;
             if !self.cursor.advance(&line) || !self.passes_filter(&line) {
                 continue;
             }
-            if !self.flags.raw && line.label.is_none() && !self.names.contains_key(&line.task) {
-                self.names
-                    .extend(fetch_task_names(cluster, requested, &line.task).await);
-                // If the name is unknown, use the ID, so that the lookup is not repeated for every line.
-                let task = line.task.clone();
-                self.names.entry(task.clone()).or_insert(task);
+            if !self.flags.raw {
+                self.learn_name(cluster, requested, &line).await;
             }
             match &mut self.last_matches {
                 Some(last_matches) => last_matches.push(line),
                 None => output.push(line.stderr, self.format_line(&line)),
             }
         }
-        for line in self
-            .last_matches
-            .take()
-            .into_iter()
-            .flat_map(LastMatches::into_lines)
-        {
+        let last_matches = self.last_matches.take();
+        for line in last_matches.into_iter().flat_map(LastMatches::into_lines) {
             output.push(line.stderr, self.format_line(&line));
         }
         output.flush()?;
+        warn(&final_warnings);
         if has_partial_log && !options.follow {
             anyhow::bail!("the logs are incomplete, for the reasons above");
         }
@@ -290,6 +309,22 @@ impl<'a> LogPrinter<'a> {
             anyhow::bail!("no logs were read, for the reasons above");
         }
         Ok(None)
+    }
+
+    /// Fetches the name of the line's task, unless that is known.
+    async fn learn_name(&mut self, cluster: &mut ClusterClient, requested: &[String], line: &LogLine) {
+        if line.label.is_none() && !self.names.contains_key(&line.task) {
+            self.names
+                .extend(fetch_task_names(cluster, requested, &line.task).await);
+            // If the name is unknown, use the ID, so that the lookup is not repeated for every line.
+            let task = line.task.clone();
+            self.names.entry(task.clone()).or_insert(task);
+        }
+    }
+
+    fn name<'n>(&'n self, line: &'n LogLine) -> &'n str {
+        let name = line.label.as_ref().or_else(|| self.names.get(&line.task));
+        name.unwrap_or(&line.task)
     }
 
     /// Returns whether a line passes the filter. The first part of a split line decides for all its parts.
@@ -331,8 +366,7 @@ impl<'a> LogPrinter<'a> {
         if self.flags.raw {
             return stamp;
         }
-        let name = line.label.as_ref().or_else(|| self.names.get(&line.task));
-        let name = name.unwrap_or(&line.task);
+        let name = self.name(line);
         if !self.colours_names {
             return format!("{name} | {stamp}");
         }

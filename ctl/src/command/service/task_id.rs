@@ -1,4 +1,4 @@
-//! Task ids as the arguments of the log commands.
+//! Task ids as the arguments of the log commands and of `why`.
 //!
 //! The managers do not know the service of a task that has left the history, so they cannot authorize reading its saved
 //! log. The error then gives the command that reads it through the service.
@@ -8,7 +8,7 @@ use shoal_proto::id::{ID_LEN, SHORT_ID_OFFSET, TaskId};
 use shoal_text::time::local_time;
 
 /// Returns whether `reference` has the form of a full id, or of the short one that tables show.
-fn may_be_id(reference: &str) -> bool {
+pub(super) fn may_be_id(reference: &str) -> bool {
     let is_digit = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     [ID_LEN, ID_LEN - SHORT_ID_OFFSET].contains(&reference.len()) && reference.bytes().all(is_digit)
 }
@@ -24,7 +24,7 @@ pub(super) async fn is_in_stack(
 }
 
 /// Adds the command that reads saved logs to a [`NotFound`] error about one of `requested` that may be a task's id.
-pub(super) fn explain_not_found(error: anyhow::Error, requested: &[String]) -> anyhow::Error {
+pub(crate) fn explain_not_found(error: anyhow::Error, requested: &[String]) -> anyhow::Error {
     let is_missing = |reference: &&String| error.is::<NotFound>() && error.to_string().contains(*reference);
     match requested.iter().find(is_missing) {
         Some(reference) => with_hint(error, reference),

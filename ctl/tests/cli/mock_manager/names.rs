@@ -74,7 +74,7 @@ async fn every_quiet_restart_prints_only_the_full_name() {
 }
 
 #[tokio::test]
-async fn logs_of_an_unknown_task_id_give_the_command_for_saved_logs() {
+async fn logs_and_why_of_an_unknown_task_id_give_the_command_for_saved_logs() {
     let full_id = TaskId::new(Timestamp::from_ms(1_797_000_000_000), 1).to_string();
     for (reference, hint) in [
         (full_id.as_str(), Some("`shoal service logs --since 2026-12-1")),
@@ -82,13 +82,15 @@ async fn logs_of_an_unknown_task_id_give_the_command_for_saved_logs() {
         ("wbe", None),
     ] {
         let message = format!("service or task {reference:?} not found");
+        let status = Status::not_found(message.clone());
+        let why = run(&format!("why {reference}"), move |_| Err(status.clone())).await;
         let outside = run(&format!("service logs {reference}"), move |method| match method {
             "ReadServiceLogs" => Err(Status::not_found(message.clone())),
             _ => Ok(Vec::new()),
         })
         .await;
         let (_, inside) = run_in_shop("shop_api", &format!("logs {reference}")).await;
-        for output in [outside, inside] {
+        for output in [outside, inside, why] {
             let text = assert_exit(&output, FAILURE, hint.unwrap_or(reference));
             assert_eq!(text.contains("left the history"), hint.is_some(), "{text}");
         }
