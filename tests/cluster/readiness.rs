@@ -116,7 +116,7 @@ services:
     assert_exit(&run(cluster, "brief", "V=2 deploy --detach")?, SUCCESS, &[]);
     let first = cluster.bed.host(1);
     for (service, port) in [("closes", 8003), ("sickens", 8004)] {
-        let is_reported = format!("shoal why brief_{service} | grep 'stopped serving just after its start'");
+        let is_reported = format!("shoal why brief_{service} | grep 'waiting for the .* again'");
         first.wait_sh("the report", TIMEOUT, &is_reported)?;
         let only_the_old_version_responds = format!(
             "for i in $(seq 30); do curl -sSf -m 5 http://127.0.0.1:{port}/ | grep 'version 1' || exit 1; done"
