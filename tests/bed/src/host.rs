@@ -18,6 +18,8 @@ use super::{LiveRestore, Options, cgroup, switch};
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
 /// Default timeout for a command on a host. Use [`Host::exec_with_timeout`] to override it.
 pub const EXEC_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for a command that imports or pushes an image of a hundred megabytes or more.
+pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(400);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(400);
 const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(60);

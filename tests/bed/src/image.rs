@@ -11,16 +11,12 @@
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::host::Host;
+use super::host::{Host, IMPORT_TIMEOUT};
 use super::layout::Layout;
 use super::run::{BedError, Result, make_dir, run_checked, write};
-
-/// Timeout for a command that imports or pushes an image of a hundred megabytes or more.
-pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(400);
 
 const BUSYBOX: &str = "/bin/busybox";
 const SECOND_NS: u64 = 1_000_000_000;

@@ -21,7 +21,7 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use capacity::{Demand, Permit};
-pub use host::{ENGINE_28_API_MINOR, EXEC_TIMEOUT, Host};
+pub use host::{ENGINE_28_API_MINOR, EXEC_TIMEOUT, Host, IMPORT_TIMEOUT};
 pub use layout::{Layout, MAX_HOSTS};
 pub use rootfs::Engine;
 pub use run::{BedError, Output, Result, run, run_checked, wait_for};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::image::IMPORT_TIMEOUT;
+use super::host::IMPORT_TIMEOUT;
 use super::run::{BedError, Result, describe, run_checked, wait_for, write};
 use super::{Bed, Host};
 

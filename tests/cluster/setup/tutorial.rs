@@ -3,9 +3,8 @@
 //! The hosts cannot reach the servers that the pages name. Pebble stands in for Let's Encrypt, MinIO for the bucket, and
 //! a mirror on the switch for Docker Hub. Its images are made of Debian's packages.
 
-use shoal_bed::image::IMPORT_TIMEOUT;
 use shoal_bed::registry::{Access, Registry};
-use shoal_bed::{Bed, Engine, Host, Result, package, rootfs, ssh};
+use shoal_bed::{Bed, Engine, Host, IMPORT_TIMEOUT, Result, package, rootfs, ssh};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::s3::S3Server;
 use shoal_tests::stacks::copy_stack;
