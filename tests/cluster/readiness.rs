@@ -91,7 +91,7 @@ services:
 }
 
 /// Version 2 of `closes` stops listening, and that of `sickens` passes only its first check. The Engine would notice
-/// neither for half an hour.
+/// neither for half an hour. That of h3 has no `start_interval`.
 fn version_that_breaks_just_after_it_is_ready_loses_its_traffic(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
@@ -110,7 +110,7 @@ services:
     command: [web]
     ports: ["8004:8000"]
     healthcheck: {test: "mkdir /tmp/checked || [ ${V} = 1 ]", interval: 10m, start_period: 1m, start_interval: 2s}
-    deploy: {replicas: 2}"#,
+    deploy: {replicas: 2, placement: {constraints: [node.hostname != h3]}}"#,
     )?;
     assert_exit(&run(cluster, "brief", "V=1 deploy")?, SUCCESS, &[]);
     assert_exit(&run(cluster, "brief", "V=2 deploy --detach")?, SUCCESS, &[]);

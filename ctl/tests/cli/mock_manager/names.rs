@@ -83,7 +83,11 @@ async fn logs_and_why_of_an_unknown_task_id_give_the_command_for_saved_logs() {
     ] {
         let message = format!("service or task {reference:?} not found");
         let status = Status::not_found(message.clone());
-        let why = run(&format!("why {reference}"), move |_| Err(status.clone())).await;
+        let why = run(&format!("why {reference}"), move |method| match method {
+            "GetExplanation" => Err(status.clone()),
+            _ => Ok(Vec::new()),
+        })
+        .await;
         let outside = run(&format!("service logs {reference}"), move |method| match method {
             "ReadServiceLogs" => Err(Status::not_found(message.clone())),
             _ => Ok(Vec::new()),

@@ -154,7 +154,7 @@ async fn errors_name_the_remedy() {
         "GetStack" => Err(Status::not_found("stack not found")),
         _ => Ok(Vec::new()),
     });
-    assert_exit(&output.await, FAILURE, "\ndeploy the project with `shoal deploy`");
+    assert_exit(&output.await, FAILURE, "  deploy the project with `shoal deploy`");
 
     let row = wire::StackRow {
         stack: Some(wire::Stack::decode(stack(&[]).as_slice()).expect("the stack is valid")),
@@ -169,7 +169,7 @@ async fn errors_name_the_remedy() {
     assert_exit(
         &output.await,
         FAILURE,
-        "\nselect a stack from `shoal stack ls` with -p",
+        "  select a stack from `shoal stack ls` with -p",
     );
 }
 
