@@ -160,7 +160,15 @@ pub(super) async fn build_all(
     services: &mut [ServiceSpec],
     mode: BuildMode,
 ) -> anyhow::Result<BTreeMap<String, BuiltImage>> {
-    let users = services.iter_mut().filter_map(|service| {
+    // As under Compose, a Dockerfile may start from the image of a service in `depends_on`.
+    let ranks = Vec::from_iter(
+        services
+            .iter()
+            .map(|service| count_dependencies(services, service)),
+    );
+    let mut ranked = Vec::from_iter(ranks.into_iter().zip(services));
+    ranked.sort_by_key(|(rank, _)| *rank);
+    let users = ranked.into_iter().filter_map(|(_, service)| {
         let (name, build) = build::build_for(builds, &service.name)?;
         Some((service, name, build))
     });
@@ -188,6 +196,19 @@ pub(super) async fn build_all(
         by_service.insert(service.name.clone(), built.clone());
     }
     Ok(by_service)
+}
+
+/// Returns the number of services that `service` depends on, also indirectly. It exceeds that of each dependency.
+fn count_dependencies(services: &[ServiceSpec], service: &ServiceSpec) -> usize {
+    let (mut found, mut unvisited) = (BTreeSet::new(), vec![service]);
+    while let Some(next) = unvisited.pop() {
+        for dependency in &next.settings.depends_on {
+            if found.insert(&dependency.service) {
+                unvisited.extend(services.iter().find(|other| other.name == dependency.service));
+            }
+        }
+    }
+    found.len()
 }
 
 /// Gives a built image the name under which its service already runs that content, so that no task is replaced. A

@@ -432,6 +432,25 @@ async fn buildx_loads_one_platform_and_pushes_several_itself() {
 }
 
 #[tokio::test]
+async fn builds_a_dependency_before_its_dependents() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = "
+services:
+  app: {build: app, depends_on: [plain]}
+  plain: {image: nginx, depends_on: [base]}
+  base: {build: base}
+";
+    let (builds, mut services) = load_text(folder.path(), text);
+    let docker = fake_docker(folder.path(), 0);
+    build_all(&docker, &builds, &mut services, BuildMode::Local)
+        .await
+        .unwrap();
+    let calls = calls_of(folder.path(), "build");
+    let images = Vec::from_iter(calls.iter().filter_map(|call| call.split(' ').nth(1)));
+    assert_eq!(images, ["st-base", "st-app"]);
+}
+
+#[tokio::test]
 async fn uploads_the_build_for_each_nodes_platform_under_one_tag() {
     let folder = tempfile::tempdir().unwrap();
     let text = "
