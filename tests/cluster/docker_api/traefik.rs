@@ -5,33 +5,17 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use shoal_bed::image::import_program;
 use shoal_bed::{Host, Result, rootfs, wait_for};
 use shoal_tests::cluster::Cluster;
 
-use super::TIMEOUT;
+use super::{TIMEOUT, WORKER};
 use crate::strategies::{by_version, put_example};
 
-/// Returns the bind mount that provides `/traefik`. The program is static, so it runs in `shoal/idle:1`. Importing it as
-/// an image takes minutes on a busy machine.
-fn traefik_mount(major: u32) -> Result<String> {
+/// Creates the image `traefikMAJOR` on a host.
+fn import_traefik(host: &Host, major: u32) -> Result<()> {
     let program = rootfs::clients("traefik")?.join(format!("traefik{major}/bin/traefik"));
-    Ok(format!("{}:/traefik:ro", program.display()))
-}
-
-/// Writes `worker.yaml`, which makes an example's service `traefik` run Traefik 3 on the worker.
-fn put_worker_file(host: &Host) -> Result<()> {
-    let file = format!(
-        r#"
-services:
-  traefik:
-    image: shoal/idle:1
-    entrypoint: [/traefik]
-    volumes: ["{}"]
-    deploy: {{placement: {{constraints: [node.role==worker]}}}}
-"#,
-        traefik_mount(3)?
-    );
-    host.put("/root/worker.yaml", file)
+    import_program(host, &format!("traefik{major}"), &program)
 }
 
 /// Sends `count` requests for `name.example.com` to a published port. Returns one line per response, which for
@@ -61,11 +45,11 @@ fn wait_for_backends(cluster: &Cluster, port: u16, name: &str, tasks: usize) -> 
 /// Engine's socket on a manager.
 pub(super) fn traefik_2_finds_services_and_containers(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
+    import_traefik(host, 2)?;
     let file = r#"
 x-traefik: &traefik
-  image: shoal/idle:1
-  entrypoint: [/traefik]
-  volumes: ["/var/run/docker.sock:/var/run/docker.sock:ro", "TRAEFIK_MOUNT"]
+  image: traefik2
+  volumes: ["/var/run/docker.sock:/var/run/docker.sock:ro"]
   stop_grace_period: 0s
   deploy: {placement: {constraints: [node.hostname==h1]}}
 services:
@@ -86,10 +70,7 @@ services:
       traefik.http.services.web.loadbalancer.server.port: 8000
     deploy: {labels: *labels, placement: {constraints: [node.hostname==h1]}}
 "#;
-    host.put(
-        "/root/old.yaml",
-        file.replace("TRAEFIK_MOUNT", &traefik_mount(2)?),
-    )?;
+    host.put("/root/old.yaml", file)?;
     host.sh("shoal stack deploy --resolve-image never -c /root/old.yaml old")?;
     for tasks in [1, 2] {
         cluster.ok(&format!("service scale old_web={tasks}"))?;
@@ -103,15 +84,19 @@ services:
 /// `canary` task, and splits the requests for `web` between these services 9 to 1.
 pub(super) fn traefik_3_runs_the_example(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
+    import_traefik(cluster.bed.host(WORKER), 3)?;
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/traefik/compose.yaml");
     host.put(
         "/root/edge.yaml",
         std::fs::read(example).expect("the example exists"),
     )?;
-    put_worker_file(host)?;
+    host.put(
+        "/root/worker.yaml",
+        "services: {traefik: {deploy: {placement: {constraints: [node.role==worker]}}}}",
+    )?;
     let deploy = |stable: &str| {
         format!(
-            "STABLE_IMAGE={stable} CANARY_IMAGE=shoal/web:2 PORT=8000 \
+            "TRAEFIK_IMAGE=traefik3 STABLE_IMAGE={stable} CANARY_IMAGE=shoal/web:2 PORT=8000 \
              shoal stack deploy --resolve-image never -c /root/edge.yaml -c /root/worker.yaml edge"
         )
     };
@@ -150,11 +135,15 @@ pub(super) fn traefik_3_runs_the_example(cluster: &Cluster) -> Result<()> {
 /// blue-green service, whose tasks Traefik dials directly. Both wait for a manual promotion.
 pub(super) fn traefik_3_follows_releases(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
+    import_traefik(cluster.bed.host(WORKER), 3)?;
     put_example(host, "traefik.yaml")?;
-    put_worker_file(host)?;
+    host.put(
+        "/root/worker.yaml",
+        "services: {traefik: {deploy: {placement: {constraints: [node.role==worker]}}}}",
+    )?;
     let deploy = |version: u32| {
         let command = format!(
-            "IMAGE=shoal/web:{version} PORT=8000 \
+            "TRAEFIK_IMAGE=traefik3 IMAGE=shoal/web:{version} PORT=8000 \
              shoal stack deploy --resolve-image never -c /root/traefik.yaml -c /root/worker.yaml edge"
         );
         host.exec_with_timeout(TIMEOUT, &command)?.ok()
