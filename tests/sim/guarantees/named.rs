@@ -179,4 +179,5 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("new-leader-has-a-later-clock", "nodes=3 replicas=3 volume seed=64 delay=30 tolerate=40 unexposed stackless apart unchecked deploy:crashes-late wait:2 election"),
     ("scale-down-keeps-the-slot-with-a-place", "volume full unexposed deploy:crashes-early wait:2 deploy:slow scale:up deploy:wrong-constraint"),
     ("lost-task-gets-no-unmigrated-version", "migration attempts=3 deploy:fails-on-one-host wait:45 lose:1 deploy:failed-migration"),
+    ("drain-goes-on-beneath-a-broken-preview", "blue-green bind seed=22 packed drain:1 wait:2 deploy:broken"),
 ];

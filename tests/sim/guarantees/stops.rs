@@ -142,6 +142,15 @@ impl Trial<'_> {
         let Some(successor) = successor.filter(is_spoiler).filter(|_| is_last_good).cloned() else {
             return Ok(());
         };
+        // A move goes on beneath a release, and gives the slot the same good version elsewhere.
+        let is_move = |other: &Replica| {
+            (other.slot, other.version) == (stopped.slot, stopped.version)
+                && other.phase == Phase::Assigned
+                && !other.is_condemned
+        };
+        if self.is_released(&successor) && self.replicas.iter().any(is_move) {
+            return Ok(());
+        }
         let settings = &self.service().settings;
         let policy = match successor.is_from_rollback {
             true => settings.rollback.clone(),
