@@ -180,4 +180,5 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("scale-down-keeps-the-slot-with-a-place", "volume full unexposed deploy:crashes-early wait:2 deploy:slow scale:up deploy:wrong-constraint"),
     ("lost-task-gets-no-unmigrated-version", "migration attempts=3 deploy:fails-on-one-host wait:45 lose:1 deploy:failed-migration"),
     ("drain-goes-on-beneath-a-broken-preview", "blue-green bind seed=22 packed drain:1 wait:2 deploy:broken"),
+    ("held-update-retries-no-failed-slot", "nodes=3 global start-first seed=95 tolerate=40 stackless deploy:crashes-late wait:12 no-quorum"),
 ];

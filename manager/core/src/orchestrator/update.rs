@@ -154,8 +154,8 @@ pub fn plan<'a>(
             .filter(|key| !plan.begin.contains(key))
             .collect();
     }
+    plan.retry = progress.retried(hold.is_some());
     plan.held = progress.outdated.first().copied().zip(hold);
-    plan.retry = progress.retry;
     if rollout != service.rollout || good_revision != service.good_revision {
         let mut updated = Service {
             rollout,

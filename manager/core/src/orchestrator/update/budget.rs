@@ -195,6 +195,14 @@ impl<'a> RolloutProgress<'_, 'a> {
         )))
     }
 
+    /// Returns the failed slots that get another task. During a hold, an old task that serves stays instead.
+    pub(super) fn retried(&self, is_held: bool) -> BTreeSet<SlotKey> {
+        let main = |key: &SlotKey| self.slots.get(key)?.main;
+        let stays =
+            |key: &SlotKey| is_held && main(key).is_some_and(|main| is_serving(self.scope.state, main));
+        self.retry.iter().copied().filter(|key| !stays(key)).collect()
+    }
+
     /// Returns the slots whose replacements a running rollout withdraws.
     ///
     /// Apart from a hold, a task that waits at the stop gate gives its turn to an outdated slot that is down. That slot
@@ -212,9 +220,8 @@ impl<'a> RolloutProgress<'_, 'a> {
             let is_gated = main.plan.pending.is_some();
             let holds_other_node = next.plan.desired == DesiredState::Ready
                 && next.plan.node.is_some_and(|node| Some(node) != main.plan.node);
-            let gives_turn = is_held || (is_first_down && is_gated);
-            (gives_turn && !self.failed.contains(&main.plan.slot))
-                || (needs_node && is_gated && holds_other_node)
+            let gives_turn = is_first_down && !self.failed.contains(&main.plan.slot);
+            is_held || (is_gated && (gives_turn || (needs_node && holds_other_node)))
         });
         // A global task on a lost node takes a new turn when that returns.
         let prepared = self.slots.values().filter_map(|slot| slot.next);
