@@ -1,7 +1,10 @@
 //! The cases that every run includes, by name. Add the shrunk case of each fault that the check finds.
 
 /// The names of the cases that are expected to fail.
-pub(super) const KNOWN_FAULTS: &[&str] = &[];
+pub(super) const KNOWN_FAULTS: &[&str] = &[
+    "delay-after-a-failed-first-task",
+    "crash-loop-outlasts-a-lost-node",
+];
 
 #[rustfmt::skip]
 pub(super) const CASES: &[(&str, &str)] = &[
@@ -181,4 +184,6 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("lost-task-gets-no-unmigrated-version", "migration attempts=3 deploy:fails-on-one-host wait:45 lose:1 deploy:failed-migration"),
     ("drain-goes-on-beneath-a-broken-preview", "blue-green bind seed=22 packed drain:1 wait:2 deploy:broken"),
     ("held-update-retries-no-failed-slot", "nodes=3 global start-first seed=95 tolerate=40 stackless deploy:crashes-late wait:12 no-quorum"),
+    ("delay-after-a-failed-first-task", "nodes=3 global start-first delay=30 tolerate=40 deploy:turns-unhealthy no-quorum retry"),
+    ("crash-loop-outlasts-a-lost-node", "nodes=1 seed=19 migration deploy:slow wait:45 deploy:crashes-late wait:45 cut:1 wait:12 lose:1"),
 ];
