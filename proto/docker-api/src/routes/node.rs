@@ -73,7 +73,10 @@ pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: 
         availability: if_changed(&requested.availability, node.plan.availability.to_string()),
         role: if_changed(&requested.role, node.plan.desired_role.to_string()),
         labels_rm: removed_labels.cloned().collect(),
-        labels_add: labels,
+        labels_add: labels
+            .into_iter()
+            .filter(|(key, value)| node.plan.labels.get(key) != Some(value))
+            .collect(),
         ..wire::UpdateNodeRequest::default()
     };
     rpc!(cluster, update_node, update)?;
