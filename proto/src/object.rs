@@ -5,7 +5,7 @@
 //!
 //! | topic | modules |
 //! | --- | --- |
-//! | cluster settings and members | `cluster`, `node` |
+//! | cluster settings and members | `cluster`, `node`, `reboot` |
 //! | workloads | `stack`, `service`, `job`, `task`, `container_id`, `listen` |
 //! | rollouts | `update` (rolling), `release` (canary and blue-green), `overlap` |
 //! | resources that tasks use | `network`, `volume`, `data` (anonymous volumes and host paths), `registry`, `secret`, `config` |
@@ -36,6 +36,7 @@ pub mod operator;
 pub mod overlap;
 pub mod port_set;
 pub mod reason;
+pub mod reboot;
 pub mod registry;
 pub mod release;
 pub mod secret;

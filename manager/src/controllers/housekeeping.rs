@@ -1,5 +1,5 @@
-//! The housekeeping controller. It demotes managers, removes drained nodes, drives stack deployments and removals,
-//! advances root CA rotation, and garbage-collects unused blobs and expired tokens.
+//! The housekeeping controller. It demotes managers, removes drained nodes, ends the drains of rebooted ones, drives stack
+//! deployments and removals, advances root CA rotation, and garbage-collects unused blobs and expired tokens.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use shoal_core::state::{Proposal, State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::reboot::returned_node;
 use shoal_proto::object::stack::DeployState;
 use shoal_proto::time::Timestamp;
 
@@ -114,6 +115,13 @@ async fn run_pass(store: &Store, state: &State) -> anyhow::Result<()> {
                 None => continue,
             },
         );
+    }
+    for node in state.nodes() {
+        if let Some(returned) = returned_node(node) {
+            let mut transaction = Transaction::new();
+            transaction.put(returned);
+            results.push(propose(store, transaction, &format!("node reboot {}", node.name())).await);
+        }
     }
     if !state.is_paused() {
         results.push(reconcile_stacks(store, state).await);

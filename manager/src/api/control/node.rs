@@ -16,6 +16,7 @@ use shoal_core::state::{State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::limits::{KEY_BYTES_MAX, MAP_ENTRIES_MAX};
 use shoal_proto::object::node::{Availability, Node, NodePlan, NodeRole};
+use shoal_proto::object::reboot;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
@@ -153,6 +154,10 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
                 promotion_token = Some(role::create_promotion_token(&mut transaction, plan, &node)?);
             }
             next.availability = availability.unwrap_or(next.availability);
+            // `node reboot` writes its label together with its own drain.
+            if availability.is_some() && !request.labels_add.contains_key(reboot::LABEL) {
+                reboot::keep_availability(&mut next);
+            }
             next.desired_role = role.unwrap_or(next.desired_role);
             if next != node.plan {
                 transaction.put(Node {

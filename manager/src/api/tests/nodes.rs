@@ -8,7 +8,10 @@
 use std::collections::BTreeSet;
 
 use shoal_identity::{JoinToken, Role};
+use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
+use shoal_proto::object::node::Availability;
+use shoal_proto::object::reboot;
 use shoal_proto::wire;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::session_down::Message;
@@ -19,6 +22,7 @@ use super::{
     FakeAgent, StandbyManager, TEST_TIMEOUT, channel, create_request, create_web, operator, request_id,
     web_spec,
 };
+use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::TestManager;
 
 /// Returns a request that promotes or demotes a node, with `number` as its request id.
@@ -585,4 +589,42 @@ async fn list_marks_the_contacted_manager_as_self() {
     }
     follower.manager.stop().await;
     leader.manager.stop().await;
+}
+
+/// Returns a request that drains a node. With a `mark`, it is the request of `node reboot`.
+fn drain_request(number: u128, node: &str, mark: Option<&str>) -> wire::UpdateNodeRequest {
+    let label = mark.map(|mark| (reboot::LABEL.to_owned(), mark.to_owned()));
+    wire::UpdateNodeRequest {
+        request_id: request_id(number),
+        r#ref: node.to_owned(),
+        availability: "drain".to_owned(),
+        labels_add: label.into_iter().collect(),
+        ..wire::UpdateNodeRequest::default()
+    }
+}
+
+#[tokio::test]
+async fn leader_ends_the_drain_of_a_reboot_but_not_an_operators() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    // The agent's boot id is `boot`.
+    let agent = FakeAgent::join(&fixture, "host1").await;
+    let id: NodeId = agent.node.parse().unwrap();
+    let plan = || fixture.manager.store.state().node(id).unwrap().plan.clone();
+
+    let rebooted = drain_request(1, &agent.node, Some("drained:active:earlier:"));
+    control.update_node(rebooted).await.unwrap();
+    eventually("the node is active", || {
+        plan().availability == Availability::Active
+    })
+    .await;
+    assert_eq!(plan().labels[reboot::LABEL], "drained:active::");
+
+    let not_rebooted = drain_request(2, &agent.node, Some("drained:active:boot:"));
+    control.update_node(not_rebooted).await.unwrap();
+    assert_eq!(plan().labels[reboot::LABEL], "drained:active:boot:");
+    let of_operator = drain_request(3, &agent.node, None);
+    control.update_node(of_operator).await.unwrap();
+    assert_eq!(plan().labels[reboot::LABEL], "drained:drain:boot:");
+    fixture.manager.stop().await;
 }
