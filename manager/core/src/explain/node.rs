@@ -3,6 +3,7 @@
 
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::reboot::RebootMark;
 use shoal_proto::object::task::Task;
 
 use super::placement::PlacementQuery;
@@ -48,6 +49,7 @@ fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
     let status = &node.status;
     let since = text::since(ctx.now, status.since);
     let reason = text::because(ctx.state, status.reason.as_ref());
+    let after_boot = RebootMark::after_boot(&node.plan).map(|(_, next)| next);
     let availability = match (node.plan.removing_since, node.plan.availability) {
         (Some(at), _) => format!("its removal started {} ago", text::since(ctx.now, at)),
         (None, Availability::Active) if node.full_disk().is_some() => {
@@ -58,6 +60,9 @@ fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
         }
         (None, Availability::Active) => "it accepts tasks".to_owned(),
         (None, Availability::Pause) => "it is paused, so it keeps its tasks but gets no new ones".to_owned(),
+        (None, Availability::Drain) if after_boot.is_some_and(|next| next != Availability::Drain) => {
+            "`shoal node reboot` has drained it until its host has rebooted".to_owned()
+        }
         (None, Availability::Drain) => "it is drained, so its tasks move elsewhere".to_owned(),
     };
     if status.description.is_none() {

@@ -421,3 +421,18 @@ fn service_names_tasks_that_failed_alike_together_and_points_to_their_log() {
     });
     assert_eq!(commands(&explain(&fixture)), ["shoal service logs web"]);
 }
+
+#[test]
+fn node_names_the_reboot_that_has_drained_it() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    fixture.edit_node(node, |node| {
+        node.plan.availability = Availability::Drain;
+        node.plan.labels = [("shoal.reboot".to_owned(), "drained:active:b1:".to_owned())].into();
+    });
+    let summary = ExplainContext::new(&fixture.state, fixture.now)
+        .explain_node(node)
+        .unwrap()
+        .summary;
+    assert!(summary.ends_with("until its host has rebooted"), "{summary}");
+}
