@@ -292,12 +292,7 @@ fn password_is_asked_visibly_once_before_a_reboot_and_once_after_it(bed: &Bed) -
     // The context has saved this login.
     host.sh("mv /home/eve/keys /home/eve/.ssh")?;
     let output = output?;
-    let expected = [
-        "stay at the terminal",
-        "stays drained until this login",
-        "rebooted 1 host",
-    ];
-    assert_output(&output, 0, &expected);
+    assert_output(&output, 0, &["rebooted 1 host"]);
     // A spinner would be drawn between a prompt and the end of its line.
     let screen = output.text();
     let is_intact = |line: &&str| line.trim_end().ends_with("password:");
@@ -306,5 +301,6 @@ fn password_is_asked_visibly_once_before_a_reboot_and_once_after_it(bed: &Bed) -
         screen.lines().filter(is_intact).count(),
     );
     assert_eq!((prompts, intact), (2, 2), "{screen}");
+    assert!(!screen.contains("stays drained"), "{screen}");
     Ok(())
 }

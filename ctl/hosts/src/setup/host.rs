@@ -265,11 +265,13 @@ impl<'p> Host<'p> {
     }
 
     /// Logs in again, and reads the facts anew. Prints `warning` before the first prompt.
-    pub async fn reconnect(&self, warning: &str) -> anyhow::Result<Self> {
+    pub async fn reconnect(&self, warning: Option<&str>) -> anyhow::Result<Self> {
         let (shell, prompts) = match self.shell.reopen(Prompts::Never).await {
             Err(error) if error.is::<PromptNeeded>() && Prompts::detect() == Prompts::Allowed => {
-                self.progress
-                    .print_warnings(&self.label, &format!("warning: {warning}"));
+                if let Some(warning) = warning {
+                    self.progress
+                        .print_warnings(&self.label, &format!("warning: {warning}"));
+                }
                 (self.shell.reopen(Prompts::Allowed).await?, Prompts::Allowed)
             }
             result => (result?, Prompts::Never),

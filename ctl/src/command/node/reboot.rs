@@ -20,6 +20,7 @@ use shoal_client::session::Session;
 use shoal_client::ssh::Destination;
 use shoal_hosts::setup::{self, Host, HostArgument, HostProgress, Logins, Problems};
 use shoal_proto::object::node::Availability;
+use shoal_proto::object::reboot::{LABEL, RebootMark};
 use shoal_proto::value::InvalidValue;
 use shoal_terminal::confirm::ConfirmArgs;
 use shoal_terminal::render::output::{print_line, write_stdout};
@@ -28,7 +29,7 @@ use shoal_text::values::parse_duration_ms;
 use shoal_text::words::count_of;
 use tokio::time::Instant;
 
-use self::mark::{LABEL, Mark};
+use self::mark::remove_mark;
 use self::visit::{Terms, Visit};
 use crate::command::hosts::health::{check_agent, check_managers, troubled_objects};
 use crate::command::{hosts, warn};
@@ -106,12 +107,14 @@ async fn unfinished_reboots(session: &Session) -> anyhow::Result<Vec<String>> {
         .single_attempt(Freshness::Linearizable);
     let nodes = cluster.nodes(Vec::new()).await?;
     let notes = nodes.iter().filter_map(|row| {
-        let Mark::Drained { availability, .. } = Mark::of(&row.node, clock::now())? else {
+        let RebootMark::Drained { availability, .. } = RebootMark::of(&row.node, clock::now())? else {
             return None;
         };
         let name = row.node.name();
-        let state = match row.node.plan.availability {
-            Availability::Drain => "; it stays drained, so it restarts no task with a local volume",
+        let state = match (row.node.plan.availability, availability) {
+            (Availability::Drain, Availability::Active | Availability::Pause) => {
+                "; until its host has rebooted, it stays drained and restarts no task with a local volume"
+            }
             _ => "",
         };
         Some(format!(
@@ -134,7 +137,7 @@ async fn reboot(session: &Session, args: NodeRebootArgs) -> anyhow::Result<Exit>
     let selected = select(&mut cluster, &args, &nodes, &mut logins).await?;
     let progress = HostProgress::default();
     let mut visits = survey(&selected, &before.managers, &progress).await?;
-    let is_done = |visit: &mut Visit<'_>| matches!(visit.mark, Some(Mark::Done(_)));
+    let is_done = |visit: &mut Visit<'_>| matches!(visit.mark, Some(RebootMark::Done(_)));
     let done: Vec<_> = visits.extract_if(.., is_done).collect();
     visits.retain(|visit| visit.mark.is_some() || !args.if_required || visit.host.facts.is_reboot_due);
 
@@ -160,7 +163,7 @@ async fn reboot(session: &Session, args: NodeRebootArgs) -> anyhow::Result<Exit>
     let terms = Terms {
         before: &before,
         known_problems: match visits.first().and_then(|visit| visit.mark.clone()) {
-            Some(Mark::Drained { known_problems, .. }) => known_problems,
+            Some(RebootMark::Drained { known_problems, .. }) => known_problems,
             _ => troubled_objects(&before),
         },
         accepted: (!args.confirm.force).then_some(interrupted),
@@ -175,7 +178,7 @@ async fn reboot(session: &Session, args: NodeRebootArgs) -> anyhow::Result<Exit>
     }
     let (moves, _) = cluster.rebalance(false).await?;
     for visit in done.iter().chain(&visits) {
-        cluster.update_node(&visit.id(), Mark::removal("")).await?;
+        cluster.update_node(&visit.id(), remove_mark(None)).await?;
     }
     let moving = match moves.len() as u64 {
         0 => String::new(),
@@ -252,7 +255,7 @@ async fn survey<'a>(
     let mut problems = Problems::default();
     let mut visits = Vec::new();
     for (host, (row, _)) in hosts.into_iter().zip(selected) {
-        let mark = Mark::of(&row.node, clock::now());
+        let mark = RebootMark::of(&row.node, clock::now());
         problems.keep(&host.label, check_host(&host, row, mark.is_some()));
         visits.push(Visit { host, row, mark });
     }
@@ -293,7 +296,7 @@ fn check_host(host: &Host<'_>, row: &NodeRow, is_marked: bool) -> anyhow::Result
     let own_id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     ensure!(
         own_id.trim() != host.facts.machine_id || host.facts.machine_id.is_empty(),
-        "its reboot would end this command, with the node drained: run the command on another machine"
+        "its reboot would end this command: run the command on another machine"
     );
     if is_marked { Ok(()) } else { check_agent(row) }
 }

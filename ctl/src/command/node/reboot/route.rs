@@ -1,7 +1,6 @@
 //! Finds the managers' addresses that work without a login to a rebooted host.
 //!
-//! A node is drained until the command sees it return, and a drained node restarts no task with a local volume. The
-//! command must therefore not depend on a person who may have left the terminal.
+//! With such an address, the command continues with the next host although the person who typed the passwords has left.
 
 use shoal_client::api::is_ssh;
 use shoal_client::ssh::{Destination, SshTunnel};
@@ -30,9 +29,27 @@ impl RebootingHost {
     }
 }
 
+/// Returns why the leader may not end a node's drain before a login to its host. `is_locked` is whether the node's manager
+/// is locked after the reboot, and `versions` has the version of each manager.
+pub(super) fn login_cause(is_locked: bool, versions: &[&str]) -> Option<&'static str> {
+    if is_locked && versions.len() < 3 {
+        return Some("the cluster has no quorum until its manager is unlocked");
+    }
+    let has_old_manager = versions.iter().any(|version| version.starts_with("0.4."));
+    has_old_manager.then_some("a manager still runs Shoal 0.4")
+}
+
 #[cfg(test)]
 mod tests {
-    use super::RebootingHost;
+    use super::{RebootingHost, login_cause};
+
+    #[test]
+    fn only_a_locked_quorum_or_an_old_manager_needs_a_login() {
+        assert_eq!(login_cause(false, &["0.5.0"]), None);
+        assert_eq!(login_cause(true, &["0.5.0"; 3]), None);
+        assert!(login_cause(true, &["0.5.0"; 2]).is_some());
+        assert!(login_cause(false, &["0.5.0", "0.4.0"]).is_some());
+    }
 
     #[test]
     fn blocks_its_tunnels_and_its_locked_manager() {

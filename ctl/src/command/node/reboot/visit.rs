@@ -1,7 +1,7 @@
 //! The reboot of one host: drain, reboot, restore the availability, unlock, and wait for the cluster's health.
 //!
-//! If a login may prompt, the command watches the host's return through the cluster. It logs in before it restores the
-//! availability only if that needs no person, or if there is no other way.
+//! The leader restores the availability when the agent reports a new boot. The command does so too, for a node without an
+//! agent and for a leader of 0.4.0. If a login may prompt, the command watches the host's return through the cluster if it can.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,21 +15,21 @@ use shoal_client::exit::{Exit, ExitError};
 use shoal_hosts::setup::{self, Host};
 use shoal_proto::object::node::{Availability, NodeState};
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::reboot::{LABEL, RebootMark};
 use shoal_proto::object::task::{Task, TaskState};
 
-use super::mark::{LABEL, Mark};
-use super::route::RebootingHost;
+use super::mark::{remove_mark, store_mark};
+use super::route::{RebootingHost, login_cause};
 use crate::command::hosts::health::{
     check_managers, check_no_new_problem, check_rejoined, check_returned, has_agent, unlock_key,
 };
-use crate::command::node::DRAIN;
 
 const NOT_REBOOTED: &str = "it has not rebooted: see `systemctl list-jobs` there";
 
 pub(super) struct Visit<'a> {
     pub(super) host: Host<'a>,
     pub(super) row: &'a NodeRow,
-    pub(super) mark: Option<Mark>,
+    pub(super) mark: Option<RebootMark>,
 }
 
 /// The conditions under which all hosts are rebooted.
@@ -50,7 +50,7 @@ impl Visit<'_> {
 
     /// Returns whether an earlier run has drained the node, and its host has booted since.
     pub(super) fn has_rebooted(&self) -> bool {
-        matches!(&self.mark, Some(Mark::Drained { boot_id, .. }) if *boot_id != self.host.facts.boot_id)
+        matches!(&self.mark, Some(RebootMark::Drained { boot_id, .. }) if *boot_id != self.host.facts.boot_id)
     }
 
     /// Returns the tasks that a drain would leave on the node, and a warning for each service that the drain interrupts.
@@ -110,10 +110,13 @@ impl Visit<'_> {
             && has_agent(self.row)
             && !self.has_rebooted()
             && self.independent_addresses(cluster, status)?.is_none();
-        Ok(may_wait.then(|| {
+        let is_locked = status.autolock && self.row.manager.is_some();
+        let versions = Vec::from_iter(status.managers.iter().map(|manager| manager.version.as_str()));
+        let cause = login_cause(is_locked, &versions).filter(|_| may_wait);
+        Ok(cause.map(|cause| {
             format!(
-                "after its reboot, {0} stays drained until a new login, because the command cannot reach the cluster \
-                 without it. If `ssh {1}` prompts, stay at the terminal",
+                "after its reboot, {0} stays drained until a new login, because {cause}. If `ssh {1}` prompts, stay at \
+                 the terminal",
                 self.row.node.name(),
                 self.host.argument.destination.url()
             )
@@ -152,32 +155,23 @@ impl Visit<'_> {
             true => Vec::new(),
             false => self.wait_for_turn(cluster, terms).await?,
         };
-        let availability = match &self.mark {
-            Some(Mark::Drained { availability, .. }) => availability.clone(),
-            // An operator may have changed it since the start.
-            _ => cluster.node(&id).await?.plan.availability.to_string(),
-        };
         let key = unlock_key(cluster, terms.before, self.row).await?;
-        // The mark stays until the cluster is healthy, so that a second run waits for that too.
-        let returned = terms.mark(&availability, "");
         let (mut epoch, mut new_login) = (0, None);
         if !self.has_rebooted() {
-            self.drain(cluster, &availability, &staying, terms).await?;
+            self.drain(cluster, &staying, terms).await?;
             check_managers(&cluster.status_without_spare().await?.managers)?;
             let status = cluster.node(&id).await?.status;
             epoch = status.epoch;
             self.host.step("rebooting");
             self.host.reboot().await?;
-            let mut warning =
-                "the node stays drained until this login, so it restarts no task with a local volume";
             if bypass.is_some() {
                 terms
                     .wait(async || self.check_booted(cluster, &status.boot_id).await)
                     .await?;
-                cluster.update_node(&id, returned.store(&availability)).await?;
-                warning = "its manager stays locked until this login";
+                self.end_drain(cluster).await?;
             }
             if bypass.is_none() || key.is_some() {
+                let warning = key.as_ref().map(|_| "its manager stays locked until this login");
                 new_login = Some(terms.wait(async || self.reconnect(warning).await).await?);
             }
         }
@@ -195,7 +189,7 @@ impl Visit<'_> {
             terms
                 .wait(async || check_returned(cluster, host, self.row, epoch).await)
                 .await?;
-            cluster.update_node(&id, returned.store(&availability)).await?;
+            self.end_drain(cluster).await?;
         }
         host.step("waiting for the cluster's health");
         terms
@@ -206,7 +200,7 @@ impl Visit<'_> {
                 format!("a problem is new (to accept it: `shoal node update --label-rm {LABEL} {name}`)")
             })?;
         cluster
-            .update_node(&id, Mark::Done(clock::now()).store(""))
+            .update_node(&id, store_mark(&RebootMark::Done(clock::now()), None))
             .await?;
         host.finish("rebooted");
         Ok(new_login)
@@ -246,22 +240,42 @@ impl Visit<'_> {
     async fn drain(
         &self,
         cluster: &mut ClusterClient,
-        availability: &str,
         staying: &[TaskOutcome],
         terms: &Terms<'_>,
     ) -> anyhow::Result<()> {
         self.host.step("draining");
-        let mark = terms.mark(availability, &self.host.facts.boot_id);
+        // An operator may have changed the availability since the start.
+        let node = cluster.node(&self.id()).await?;
+        let availability =
+            RebootMark::after_boot(&node.plan).map_or(node.plan.availability, |(_, next)| next);
+        let mark = RebootMark::Drained {
+            availability,
+            boot_id: self.host.facts.boot_id.clone(),
+            known_problems: terms.known_problems.clone(),
+        };
         self.claim(cluster, &mark, availability).await?;
-        cluster.update_node(&self.id(), mark.store(DRAIN)).await?;
+        let drain = store_mark(&mark, Some(Availability::Drain));
+        cluster.update_node(&self.id(), drain).await?;
         terms
             .wait(async || self.check_drained(cluster, staying).await)
             .await?;
         let node = cluster.node(&self.id()).await?;
         ensure!(
-            node.plan.availability == Availability::Drain && Mark::of(&node, clock::now()) == Some(mark),
-            "another command has ended its drain"
+            node.plan.availability == Availability::Drain
+                && RebootMark::of(&node, clock::now()) == Some(mark),
+            "another command has set its availability"
         );
+        Ok(())
+    }
+
+    /// Restores the availability, unless the leader has done that. The mark stays until the cluster is healthy, so that a
+    /// second run waits for that too.
+    async fn end_drain(&self, cluster: &mut ClusterClient) -> anyhow::Result<()> {
+        let node = cluster.node(&self.id()).await?;
+        if let Some((mark, availability)) = RebootMark::after_boot(&node.plan) {
+            let update = store_mark(&mark, Some(availability));
+            cluster.update_node(&self.id(), update).await?;
+        }
         Ok(())
     }
 
@@ -313,22 +327,25 @@ impl Visit<'_> {
     async fn claim(
         &self,
         cluster: &mut ClusterClient,
-        mark: &Mark,
-        availability: &str,
+        mark: &RebootMark,
+        availability: Availability,
     ) -> anyhow::Result<()> {
-        cluster.update_node(&self.id(), mark.store("")).await?;
+        cluster.update_node(&self.id(), store_mark(mark, None)).await?;
         let nodes = cluster.nodes(Vec::new()).await?;
         let mut others = nodes
             .iter()
             .map(|row| &row.node)
             .filter(|node| node.id != self.row.node.id);
-        let Some(other) =
-            others.find(|node| matches!(Mark::of(node, clock::now()), Some(Mark::Drained { .. })))
-        else {
+        let Some(other) = others.find(|node| {
+            matches!(
+                RebootMark::of(node, clock::now()),
+                Some(RebootMark::Drained { .. })
+            )
+        }) else {
             return Ok(());
         };
         cluster
-            .update_node(&self.id(), Mark::removal(availability))
+            .update_node(&self.id(), remove_mark(Some(availability)))
             .await?;
         bail!(
             "the reboot of {0} is unfinished: if no other command is running it, continue it with `shoal node reboot {0}`",
@@ -346,7 +363,7 @@ impl Visit<'_> {
         bail!("it has not come back, or its agent has not reconnected: see `journalctl -u shoal-agent` there")
     }
 
-    async fn reconnect(&self, warning: &str) -> anyhow::Result<Host<'_>> {
+    async fn reconnect(&self, warning: Option<&str>) -> anyhow::Result<Host<'_>> {
         // A login before the shutdown would cost a prompt, and end at once.
         ensure!(
             !self.host.is_attended || !self.host.is_connected(),
@@ -399,14 +416,6 @@ async fn unlock(host: &Host<'_>, key: &str) -> anyhow::Result<()> {
 }
 
 impl Terms<'_> {
-    fn mark(&self, availability: &str, boot_id: &str) -> Mark {
-        Mark::Drained {
-            availability: availability.to_owned(),
-            boot_id: boot_id.to_owned(),
-            known_problems: self.known_problems.clone(),
-        }
-    }
-
     /// Repeats a check until it passes, or fails the command at the timeout.
     async fn wait<T>(&self, check: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let result = setup::retry(self.timeout, check).await;
