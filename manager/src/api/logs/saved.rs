@@ -4,7 +4,7 @@
 //! sends both kinds of log in one stream. The failure of any other node is only a notice.
 //!
 //! A request for only the newest lines reads no saved logs. The nodes then report whether they have any, and the client
-//! gets one notice. Such a request must stay fast, so it goes to the other nodes only if no node has a current task.
+//! gets one notice.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -56,9 +56,6 @@ pub(super) fn of_other_nodes(
     options: wire::LogOptions,
     covered: &BTreeSet<NodeId>,
 ) -> Vec<TimedStream<LogItem>> {
-    if !options.includes_saved_logs() && !covered.is_empty() {
-        return Vec::new();
-    }
     let state = api.state();
     let request = wire::ReadLogs {
         task_ids: Vec::new(),

@@ -440,10 +440,14 @@ async fn reads_saved_logs_from_nodes_without_tasks() {
     );
     assert_eq!(collect_lines(lines).await, ["0 task, 1 saved", "1 task, 1 saved"]);
 
-    // A tail goes only to the nodes with tasks, and neither --tail 0 nor the Docker API's request concerns saved logs.
-    for (tail, expected) in [(5, "1 task, 1 saved"), (0, "1 task, 0 saved")] {
+    // A tail reports the saved logs on host2, and neither --tail 0 nor the Docker API's request concerns saved logs.
+    let omitted = "the logs of removed tasks are omitted; to include them, add --since 7d";
+    for (tail, expected) in [
+        (5, vec![omitted, "1 task, 1 saved"]),
+        (0, vec!["1 task, 0 saved"]),
+    ] {
         let lines = control.read_service_logs(request(Some(tail))).await.unwrap();
-        assert_eq!(collect_lines(lines.into_inner()).await, [expected]);
+        assert_eq!(collect_lines(lines.into_inner()).await, expected);
     }
     let docker = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
     assert_eq!(collect_lines(docker).await, ["1 task, 0 saved"]);
