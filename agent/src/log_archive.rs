@@ -226,6 +226,7 @@ impl UnsavedLog {
 #[derive(Debug, Clone)]
 pub(crate) struct SavedLog {
     path: PathBuf,
+    pub(crate) service: ServiceId,
     pub(crate) task: TaskId,
     /// The task's service and slot, such as `web.1`.
     pub(crate) name: String,
@@ -239,13 +240,14 @@ impl SavedLog {
         let file_name = entry.file_name();
         let (service, rest) = file_name.to_str()?.strip_suffix(".log")?.split_once('.')?;
         let (task, name) = rest.split_once('.')?;
-        let task: TaskId = task.parse().ok()?;
-        if !is_wanted(service.parse().ok()?, task) {
+        let (service, task): (ServiceId, TaskId) = (service.parse().ok()?, task.parse().ok()?);
+        if !is_wanted(service, task) {
             return None;
         }
         let metadata = entry.metadata().ok()?;
         Some(Self {
             path: entry.path(),
+            service,
             task,
             name: name.to_owned(),
             saved_at: modified_at(&metadata),

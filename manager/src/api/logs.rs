@@ -59,7 +59,6 @@ pub(super) async fn read(
     let (caller, request) = split_request(request)?;
     let options = request.options.unwrap_or_default();
     let state = api.state();
-    let wants_saved = request.r#ref.is_empty() && saved::is_wanted(options);
     let selection = LogSelection::from_request(api, &state, request)?;
     let services = selection.service_keys(&state);
     let objects: Vec<String> = services
@@ -75,11 +74,6 @@ pub(super) async fn read(
     let (out, lines) = ResponseQueue::new(BUFFERED_LINES_MAX, BUFFERED_BYTES_MAX, wire::LogLine::encoded_len);
     let reader = ServiceLogReader {
         api: api.clone(),
-        saved_services: if wants_saved {
-            selection.services.clone()
-        } else {
-            Vec::new()
-        },
         has_reported_omission: false,
         selection,
         options,
@@ -103,10 +97,15 @@ struct LogSelection {
     /// All tasks of these services are read, including future ones.
     services: Vec<ServiceId>,
     tasks: Vec<TaskId>,
+    /// The services and slots whose saved logs are requested. Empty after the first poll, so that they are requested once.
+    saved: Vec<wire::SavedLogSelector>,
 }
 
 impl LogSelection {
     fn from_request(api: &Api, state: &State, request: wire::ReadServiceLogsRequest) -> Result<Self, Status> {
+        let options = request.options.unwrap_or_default();
+        let wants_saved = request.r#ref.is_empty() && saved::is_wanted(options);
+        let wants_slots = wants_saved && options.includes_earlier_tasks();
         let mut refs = request.refs;
         if !request.r#ref.is_empty() || refs.is_empty() {
             refs.push(request.r#ref);
@@ -121,7 +120,23 @@ impl LogSelection {
         let mut selection = Self::default();
         for name in &refs {
             match service_or_task(state, name)? {
-                ServiceOrTask::Service(service) => selection.services.push(service.id),
+                ServiceOrTask::Service(service) => {
+                    selection.services.push(service.id);
+                    selection
+                        .saved
+                        .extend(wants_saved.then(|| wire::SavedLogSelector {
+                            service_id: service.id.to_string(),
+                            slot: String::new(),
+                        }));
+                }
+                ServiceOrTask::Task(task) if name.contains('.') && wants_slots => {
+                    let slot = state.tasks_of_slot(task.plan.service, task.plan.slot);
+                    selection.tasks.extend(slot.map(|other| other.id));
+                    selection.saved.push(wire::SavedLogSelector {
+                        service_id: task.plan.service.to_string(),
+                        slot: task.plan.slot.to_string(),
+                    });
+                }
                 // Between two restarts, the newest task of a slot such as `web.2` has no log yet.
                 ServiceOrTask::Task(task) if name.contains('.') && !is_readable(api, state, &task) => {
                     let slot = state.tasks_of_slot(task.plan.service, task.plan.slot);
@@ -223,8 +238,6 @@ enum LogItem {
 struct ServiceLogReader {
     api: Api,
     selection: LogSelection,
-    /// The services whose saved logs are requested. Empty after the first poll, so that they are requested once.
-    saved_services: Vec<ServiceId>,
     /// Whether the client has been notified that the request leaves out saved logs.
     has_reported_omission: bool,
     options: wire::LogOptions,
@@ -259,10 +272,7 @@ impl ServiceLogReader {
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.poll_tasks(self.options.tail).await;
         self.request_remaining_saved_logs();
-        if self.streams.is_empty() && !self.options.follow && !self.selection.tasks.is_empty() {
-            let notice = "no logs yet: the selected tasks have no container on a node of the cluster; run `shoal why TASK` for details";
-            self.send_notice(notice.to_owned()).await;
-        }
+        let mut has_no_log = self.streams.is_empty() && !self.selection.tasks.is_empty();
         loop {
             let item = tokio::select! {
                 Some(item) = self.merge.next() => item,
@@ -274,13 +284,16 @@ impl ServiceLogReader {
                     }
                     continue;
                 }
-                else => return Ok(()),
+                else => break,
             };
             match item {
                 LogItem::Line(_, line) if line.of_removed_tasks && !self.options.includes_saved_logs() => {
                     self.report_omission().await;
                 }
-                LogItem::Line(stream_id, line) => self.send_line(stream_id, line).await,
+                LogItem::Line(stream_id, line) => {
+                    has_no_log &= !line.missing.is_empty();
+                    self.send_line(stream_id, line).await;
+                }
                 LogItem::End(stream_id, result) => {
                     let is_early = self
                         .streams
@@ -288,12 +301,17 @@ impl ServiceLogReader {
                         .is_some_and(|stream| stream.may_be_early);
                     self.on_stream_end(stream_id, result).await;
                     // The next poll reads an early task again, even if it has ended by then.
-                    if !is_early && self.is_finished() {
+                    if self.options.follow && !is_early && self.is_finished() {
                         return Ok(());
                     }
                 }
             }
         }
+        if has_no_log {
+            let notice = "no logs yet: the selected tasks have no container on a node of the cluster; run `shoal why TASK` for details";
+            self.send_notice(notice.to_owned()).await;
+        }
+        Ok(())
     }
 
     /// Requests the logs of all pending tasks from their nodes. `tail` applies to tasks that are new to this
@@ -341,13 +359,13 @@ impl ServiceLogReader {
 
     /// Requests the saved logs from the nodes whose stream of the first poll does not include them.
     fn request_remaining_saved_logs(&mut self) {
-        let services = std::mem::take(&mut self.saved_services);
-        if services.is_empty() {
+        let selectors = std::mem::take(&mut self.selection.saved);
+        if selectors.is_empty() {
             return;
         }
         let with_saved = self.streams.values().filter(|stream| !stream.may_be_early);
         let covered: BTreeSet<NodeId> = with_saved.map(|stream| stream.node).collect();
-        for stream in saved::of_other_nodes(&self.api, &services, self.options, &covered) {
+        for stream in saved::of_other_nodes(&self.api, selectors, self.options, &covered) {
             self.merge.add(stream);
         }
     }
@@ -359,9 +377,9 @@ impl ServiceLogReader {
             ..self.options
         };
         // A node has at most one stream that is not early in the first poll.
-        let services = self.saved_services.iter().filter(|_| !may_be_early);
+        let selectors = self.selection.saved.iter().filter(|_| !may_be_early);
         let logs = wire::ReadLogs {
-            service_ids: services.map(ToString::to_string).collect(),
+            saved: selectors.cloned().collect(),
             task_ids: tasks.iter().map(ToString::to_string).collect(),
             options: Some(options),
         };
@@ -470,7 +488,7 @@ impl ServiceLogReader {
         Err(Status::unavailable("the leader has changed: try again"))
     }
 
-    /// Returns whether no more output can arrive. Never true if a service is selected, because it can start
+    /// Returns whether a followed log can have no more output. Never true if a service is selected, because it can start
     /// new tasks.
     fn is_finished(&self) -> bool {
         let state = self.api.state();
@@ -542,7 +560,6 @@ mod tests {
         let mut reader = ServiceLogReader {
             api,
             selection: LogSelection::default(),
-            saved_services: Vec::new(),
             has_reported_omission: false,
             options: wire::LogOptions::default(),
             merge: Merge::new(None),

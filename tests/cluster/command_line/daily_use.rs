@@ -255,6 +255,10 @@ fn logs_outlast_their_task(cluster: &Cluster) -> Result<()> {
     let has_both_tasks = "test $(shoal service logs --grep '^50000$' gone.1 | grep -c '^gone.1@h1 ') = 2 && \
                           test $(shoal service logs --grep '^50000$' gone | wc -l) = 3";
     host.wait_sh("the slot's saved and current logs", TIMEOUT, has_both_tasks)?;
+    assert_eq!(
+        host.sh("shoal service logs --raw gone.1 | wc -l")?.trim(),
+        "100000"
+    );
     host.sh("test $(shoal service logs --raw --grep '^50000$' gone.2 | wc -l) = 1")?;
     host.sh("shoal service logs -n 1 gone 2>&1 | tail -n 1 | grep 'removed tasks are omitted'")?;
     cluster.ok("service rm gone").map(drop)

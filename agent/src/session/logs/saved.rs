@@ -1,6 +1,7 @@
 //! Adds the saved logs of removed containers to a log request.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
 use shoal_proto::id::{ServiceId, TaskId};
@@ -14,20 +15,13 @@ use crate::log_archive::{LogArchive, SavedLog};
 /// The number of saved logs that a request with a tail reads. Each must be decompressed from its start.
 const TAILED_LOGS_MAX: usize = 10;
 
-/// Returns the logs of the requested services' removed tasks, and notices for those that are missing. Leaves out
-/// the tasks that the request names, so that no log is read twice. If the options exclude saved logs, returns only a
-/// notice that some exist.
+/// Returns the logs of the selected removed tasks, and notices for those that are missing. If the options exclude saved
+/// logs, returns only a notice that some exist.
 pub(super) async fn of_services(archive: &LogArchive, params: &wire::ReadLogs) -> Vec<LineStream> {
-    let services: BTreeSet<ServiceId> = params
-        .service_ids
-        .iter()
-        .filter_map(|id| id.parse().ok())
-        .collect();
-    if services.is_empty() {
+    if params.saved.is_empty() {
         return Vec::new();
     }
-    let named: BTreeSet<TaskId> = params.task_ids.iter().filter_map(|id| id.parse().ok()).collect();
-    let found = archive.find(move |service, task| services.contains(&service) && !named.contains(&task));
+    let found = find_selected(archive, params);
     let options = params.options.unwrap_or_default();
     if !options.includes_saved_logs() {
         let has_logs = found.await.is_ok_and(|logs| logs.iter().any(|log| !log.is_lost));
@@ -58,6 +52,27 @@ pub(super) async fn of_services(archive: &LogArchive, params: &wire::ReadLogs) -
     }
     streams.extend(kept.into_iter().map(|log| removed_task_log(log, options)));
     streams
+}
+
+/// Lists the saved logs of the selected services and slots. Leaves out the tasks that the request names, so that no log
+/// is read twice.
+async fn find_selected(archive: &LogArchive, params: &wire::ReadLogs) -> io::Result<Vec<SavedLog>> {
+    let mut slots: BTreeMap<ServiceId, Vec<&str>> = BTreeMap::new();
+    for selector in &params.saved {
+        if let Ok(service) = selector.service_id.parse::<ServiceId>() {
+            slots.entry(service).or_default().push(selector.slot.as_str());
+        }
+    }
+    let services: BTreeSet<ServiceId> = slots.keys().copied().collect();
+    let named: BTreeSet<TaskId> = params.task_ids.iter().filter_map(|id| id.parse().ok()).collect();
+    let found = archive.find(move |service, task| services.contains(&service) && !named.contains(&task));
+    let mut logs = found.await?;
+    logs.retain(|log| {
+        let own = log.name.rsplit('.').next();
+        let mut selected = slots.get(&log.service).into_iter().flatten();
+        selected.any(|slot| slot.is_empty() || own == Some(*slot))
+    });
+    Ok(logs)
 }
 
 /// Returns a saved log's lines, after a notice if a requested part of it was not saved.

@@ -6,12 +6,13 @@
 use std::assert_matches;
 use std::sync::Arc;
 
+use futures::StreamExt as _;
 use shoal_proto::id::TaskId;
 use shoal_proto::object::task::DesiredState;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
 
-use super::{LINE_MAX, LineAssembler, NodeLogs, log_line, read};
+use super::{LINE_MAX, LineAssembler, NodeLogs, log_line, read, saved};
 use crate::engine::fake::FakeEngine;
 use crate::engine::{Engine, EngineError, LogChunk};
 use crate::log_archive::LogArchive;
@@ -104,7 +105,7 @@ async fn read_with_archive(
     let params = wire::ReadLogs {
         task_ids: [1, 2, 3].map(|n| task_id(n).to_string()).to_vec(),
         options: Some(options),
-        service_ids: vec![assigned(1, DesiredState::Running).service.to_string()],
+        saved: vec![selector("")],
     };
     let (out, mut responses) = mpsc::channel(1);
     let reader = tokio::spawn(async move {
@@ -139,6 +140,14 @@ async fn read_sample_logs(options: wire::LogOptions) -> Vec<String> {
         vec![chunk_at(2, "b"), chunk_at(3, "c")],
     ];
     read_logs(written, options).await
+}
+
+/// Selects the removed tasks in a slot of the tests' service.
+fn selector(slot: &str) -> wire::SavedLogSelector {
+    wire::SavedLogSelector {
+        service_id: assigned(1, DesiredState::Running).service.to_string(),
+        slot: slot.to_owned(),
+    }
 }
 
 fn node_logs<'a>(engine: &'a Arc<dyn Engine>, archive: &'a LogArchive) -> NodeLogs<'a> {
@@ -236,6 +245,26 @@ async fn merges_each_saved_log_once_and_reports_the_lost_ones() {
     };
     let last = read_with_archive(archive, written, last_in_range).await;
     assert_eq!(last, [lost, "a", "stack_web.4 b"]);
+}
+
+#[tokio::test]
+async fn slot_selects_only_its_own_saved_logs() {
+    let dir = tempfile::tempdir().expect("directory");
+    let archive = LogArchive::new(dir.path().to_owned());
+    for n in [1, 2, 11] {
+        save(&archive, n, vec![chunk_at(n, "")]).await;
+    }
+    let params = wire::ReadLogs {
+        saved: vec![selector("1")],
+        ..wire::ReadLogs::default()
+    };
+    let mut labels = String::new();
+    for mut log in saved::of_services(&archive, &params).await {
+        while let Some((_, line)) = log.next().await {
+            labels.push_str(&line.expect("a line").task_label);
+        }
+    }
+    assert_eq!(labels, "stack_web.1");
 }
 
 #[tokio::test]

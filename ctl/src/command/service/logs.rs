@@ -3,7 +3,6 @@
 
 mod last_matches;
 mod output;
-mod slots;
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
@@ -22,7 +21,6 @@ use shoal_text::time::TimeArg;
 
 use self::last_matches::LastMatches;
 use self::output::LineOutput;
-use self::slots::SlotFilter;
 use super::name::StackServices;
 use super::task_id;
 use crate::command::log_filter::LogFilter;
@@ -58,14 +56,6 @@ pub struct LogFlags {
     /// Print the lines without task names
     #[arg(long)]
     raw: bool,
-}
-
-impl LogFlags {
-    /// Returns whether the flags search past lines, by text or by time.
-    fn is_search(&self) -> bool {
-        let filter = &self.filter;
-        !self.follow && (!filter.grep.is_empty() || filter.since.is_some() || filter.until.is_some())
-    }
 }
 
 /// Arguments of `service logs`.
@@ -141,11 +131,7 @@ pub(crate) async fn print_logs(
     let reading = async {
         let mut printer = LogPrinter::new(&flags, until_ns);
         printer.take_tail(&mut options);
-        let mut sources = requested.clone();
-        if flags.is_search() {
-            printer.slots = SlotFilter::widen(&mut cluster, &mut sources).await;
-        }
-        while let Some(resume) = printer.print(&mut cluster, &sources, options).await? {
+        while let Some(resume) = printer.print(&mut cluster, &requested, options).await? {
             options = resume;
         }
         anyhow::Ok(Exit::Success)
@@ -204,7 +190,6 @@ struct LogPrinter<'a> {
     cursor: LogCursor,
     /// The lines that wait for the end of the log, if `--tail` counts matches.
     last_matches: Option<LastMatches>,
-    slots: SlotFilter,
     colours_names: bool,
 }
 
@@ -218,7 +203,6 @@ impl<'a> LogPrinter<'a> {
             unterminated: BTreeMap::new(),
             cursor: LogCursor::default(),
             last_matches: None,
-            slots: SlotFilter::default(),
             colours_names: io::stdout().is_terminal() && io::stderr().is_terminal(),
         }
     }
@@ -270,12 +254,6 @@ impl<'a> LogPrinter<'a> {
                 }
                 line => line?,
             };
-            if !self.slots.is_empty() {
-                self.learn_name(cluster, requested, &line).await;
-                if !self.slots.admits(&line.task, self.name(&line)) {
-                    continue;
-                }
-            }
             has_lines = true;
             if !self.cursor.advance(&line) || !self.passes_filter(&line) {
                 continue;
@@ -304,7 +282,7 @@ impl<'a> LogPrinter<'a> {
         if unreadable > 0
             && !has_lines
             && !options.follow
-            && unreadable >= count_logs(cluster, requested).await
+            && unreadable >= count_logs(cluster, requested, options).await
         {
             anyhow::bail!("no logs were read, for the reasons above");
         }
@@ -377,13 +355,21 @@ impl<'a> LogPrinter<'a> {
     }
 }
 
-/// Returns how many tasks of `services` have or had a container. Returns zero for a single task's name, and on error.
-async fn count_logs(cluster: &mut ClusterClient, services: &[String]) -> usize {
-    let filters = services.iter().map(|service| format!("service={service}"));
-    let rows = cluster.tasks(filters.collect()).await.unwrap_or_default();
-    rows.iter()
-        .filter(|row| row.task.status.container.is_some())
-        .count()
+/// Returns how many tasks of the requested services and slots have or had a container. A single task and a failed
+/// lookup count as zero.
+async fn count_logs(cluster: &mut ClusterClient, requested: &[String], options: LogOptions) -> usize {
+    let mut count = 0;
+    for name in requested {
+        let slot = name.split_once('.').filter(|_| options.includes_earlier_tasks());
+        let service = slot.map_or(name.as_str(), |(service, _)| service);
+        let rows = cluster
+            .tasks(vec![format!("service={service}")])
+            .await
+            .unwrap_or_default();
+        let selected = rows.iter().filter(|row| slot.is_none() || row.name() == *name);
+        count += selected.filter(|row| row.task.status.container.is_some()).count();
+    }
+    count
 }
 
 /// Fetches the prefixes for all tasks of `services`, or for `task` alone if that fails. Returns an empty map

@@ -8,7 +8,7 @@ use shoal_proto::id::{ID_LEN, SHORT_ID_OFFSET, TaskId};
 use shoal_text::time::local_time;
 
 /// Returns whether `reference` has the form of a full id, or of the short one that tables show.
-pub(super) fn may_be_id(reference: &str) -> bool {
+fn may_be_id(reference: &str) -> bool {
     let is_digit = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     [ID_LEN, ID_LEN - SHORT_ID_OFFSET].contains(&reference.len()) && reference.bytes().all(is_digit)
 }

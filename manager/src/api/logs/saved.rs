@@ -1,4 +1,4 @@
-//! Adds the logs that nodes have saved of a service's removed tasks to a log request.
+//! Adds the logs that nodes have saved of the removed tasks of a service or slot to a log request.
 //!
 //! The managers do not record where those tasks ran, so the request goes to every node. A node with current tasks
 //! sends both kinds of log in one stream. The failure of any other node is only a notice.
@@ -52,15 +52,19 @@ pub(super) fn omission_notice() -> wire::LogLine {
 /// Returns the streams of the nodes outside `covered`, and notices for the logs that are out of reach.
 pub(super) fn of_other_nodes(
     api: &Api,
-    services: &[ServiceId],
+    selectors: Vec<wire::SavedLogSelector>,
     options: wire::LogOptions,
     covered: &BTreeSet<NodeId>,
 ) -> Vec<TimedStream<LogItem>> {
     let state = api.state();
+    let services: Vec<ServiceId> = selectors
+        .iter()
+        .filter_map(|selector| selector.service_id.parse().ok())
+        .collect();
     let request = wire::ReadLogs {
         task_ids: Vec::new(),
         options: Some(options),
-        service_ids: services.iter().map(ToString::to_string).collect(),
+        saved: selectors,
     };
     let opening = Arc::new(Semaphore::new(OPENING_MAX));
     let (mut streams, mut down) = (Vec::new(), Vec::new());
@@ -90,7 +94,7 @@ pub(super) fn of_other_nodes(
     });
     let notices = unreachable
         .into_iter()
-        .chain(expiry_notice(services, options, clock::system_now()));
+        .chain(expiry_notice(&services, options, clock::system_now()));
     streams.extend(notices.map(|text| stream::once(ready(notice(text))).boxed()));
     streams
 }

@@ -400,7 +400,7 @@ async fn reads_saved_logs_from_nodes_without_tasks() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let responder: LogResponder = |request| {
-        let (tasks, services) = (request.task_ids.len(), request.service_ids.len());
+        let (tasks, services) = (request.task_ids.len(), request.saved.len());
         (
             vec![(1 + tasks as u64, format!("{tasks} task, {services} saved"))],
             AfterLines::End,
@@ -451,6 +451,54 @@ async fn reads_saved_logs_from_nodes_without_tasks() {
     }
     let docker = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
     assert_eq!(collect_lines(docker).await, ["1 task, 0 saved"]);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn slot_includes_its_saved_logs_and_no_other_slot() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    // The line of the node without tasks comes after the end of the other node's stream.
+    let responder: LogResponder = |request| {
+        let tasks = request.task_ids.len();
+        let slots: String = request.saved.iter().map(|saved| saved.slot.as_str()).collect();
+        let line = (9 - tasks as u64, format!("{tasks} task, slots [{slots}]"));
+        (vec![line], AfterLines::End)
+    };
+    tokio::spawn(run_logging_agent(
+        FakeAgent::join(&fixture, "host1").await,
+        responder,
+    ));
+    let settings = ServiceSettings {
+        mode: SchedulingMode::Replicated { replicas: 2 },
+        ..ServiceSettings::default()
+    };
+    let spec = wire::ServiceSpec {
+        settings: Some((&settings).into()),
+        ..web_spec()
+    };
+    control.create_service(create_request(1, spec)).await.unwrap();
+    wait_for_running_tasks(&mut control, 2).await;
+    tokio::spawn(run_logging_agent(
+        FakeAgent::join(&fixture, "host2").await,
+        responder,
+    ));
+
+    for (tail, expected) in [
+        (None, vec!["1 task, slots [2]", "0 task, slots [2]"]),
+        (Some(5), vec!["1 task, slots []"]),
+    ] {
+        let request = wire::ReadServiceLogsRequest {
+            r#ref: String::new(),
+            refs: vec!["web.2".to_owned()],
+            options: Some(wire::LogOptions {
+                tail,
+                ..wire::LogOptions::default()
+            }),
+        };
+        let lines = control.read_service_logs(request).await.unwrap();
+        assert_eq!(collect_lines(lines.into_inner()).await, expected);
+    }
     fixture.manager.stop().await;
 }
 
