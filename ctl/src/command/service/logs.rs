@@ -261,14 +261,12 @@ impl<'a> LogPrinter<'a> {
             if !self.flags.raw {
                 self.learn_name(cluster, requested, &line).await;
             }
-            match &mut self.last_matches {
-                Some(last_matches) => last_matches.push(line),
-                None => output.push(line.stderr, self.format_line(&line)),
+            if let Some((stderr, text)) = self.format_or_hold(line) {
+                output.push(stderr, text);
             }
         }
-        let last_matches = self.last_matches.take();
-        for line in last_matches.into_iter().flat_map(LastMatches::into_lines) {
-            output.push(line.stderr, self.format_line(&line));
+        for (stderr, text) in self.format_held() {
+            output.push(stderr, text);
         }
         output.flush()?;
         warn(&final_warnings);
@@ -314,6 +312,25 @@ impl<'a> LogPrinter<'a> {
             self.split_line_matches.insert(key, matches);
         }
         matches
+    }
+
+    /// Returns a line's `stderr` flag and text, or holds the line if `--tail` counts matches.
+    fn format_or_hold(&mut self, line: LogLine) -> Option<(bool, Vec<u8>)> {
+        if let Some(last_matches) = &mut self.last_matches {
+            last_matches.push(line);
+            return None;
+        }
+        Some((line.stderr, self.format_line(&line)))
+    }
+
+    /// Returns the `stderr` flag and text of each held line, at the end of the log.
+    fn format_held(&mut self) -> Vec<(bool, Vec<u8>)> {
+        let lines = self
+            .last_matches
+            .take()
+            .into_iter()
+            .flat_map(LastMatches::into_lines);
+        lines.map(|line| (line.stderr, self.format_line(&line))).collect()
     }
 
     /// Formats a line, or the next part of a split line.
@@ -399,7 +416,7 @@ mod tests {
     use clap::Parser;
     use shoal_client::api::LogLine;
 
-    use super::{LastMatches, LogFlags, LogPrinter, log_options};
+    use super::{LogFlags, LogPrinter, log_options};
 
     #[derive(Parser)]
     struct TestCli {
@@ -424,21 +441,12 @@ mod tests {
                 line: text.as_bytes().to_vec(),
                 is_partial: *is_partial,
             };
-            match (printer.passes_filter(&line), &mut printer.last_matches) {
-                (true, Some(last_matches)) => last_matches.push(line),
-                (true, None) => all.extend(printer.format_line(&line)),
-                (false, _) => {}
+            if printer.passes_filter(&line) {
+                all.extend(printer.format_or_hold(line));
             }
         }
-        for line in printer
-            .last_matches
-            .take()
-            .into_iter()
-            .flat_map(LastMatches::into_lines)
-        {
-            all.extend(printer.format_line(&line));
-        }
-        String::from_utf8(all).expect("text")
+        all.extend(printer.format_held());
+        String::from_utf8(all.into_iter().flat_map(|(_, text)| text).collect()).expect("text")
     }
 
     #[test]
