@@ -31,6 +31,7 @@ mod oom_kills;
 mod open_files;
 mod options;
 mod pull_ledger;
+mod raw_response;
 mod read_ahead;
 mod readiness;
 mod usage;

@@ -17,7 +17,6 @@ use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, StreamExt as _};
 use http::header::{CONNECTION, UPGRADE};
 use http::{Request, StatusCode};
-use http_body_util::{BodyExt as _, Limited};
 use hyper_util::rt::TokioIo;
 use rustix::process::{Pid, Signal, kill_process_group};
 use shoal_docker_api::engine as http_engine;
@@ -30,17 +29,12 @@ use tokio::time::Instant;
 
 use super::convert::runs_in_container;
 use super::create::non_empty_text;
+use super::raw_response::{FRAME_HEADER_BYTES, STDERR_STREAM_ID, decode_frame_header, rejection_message};
 use super::{DockerEngine, error_message, read_ahead};
 use crate::engine::exec::{ExecOutput, Execution};
 use crate::engine::held_input::HeldInput;
 use crate::engine::{Engine as _, EngineError, EngineResult, EngineStream};
 
-/// Maximum size of an error body in the response to an exec start request.
-pub(super) const ERROR_BYTES_MAX: usize = 64 * 1024;
-/// Size of the frame header, which holds the stream id and the payload length. Terminal output has no frames.
-pub(super) const FRAME_HEADER_BYTES: usize = 8;
-/// The stream id of stderr in a frame header.
-pub(super) const STDERR_STREAM_ID: u8 = 2;
 /// First API version (Engine 23) that accepts an initial terminal size.
 const API_CONSOLE_SIZE: (u32, u32) = (1, 42);
 /// Attempts to set the initial terminal size. The terminal exists only a moment after the command starts.
@@ -147,12 +141,8 @@ async fn start(
     let request = http_engine::request(head.header(CONNECTION, "Upgrade").header(UPGRADE, "tcp"), body)?;
     let mut connection = http_engine::connect(UnixStream::connect(socket).await?).await?;
     let response = connection.send_request(request).await?;
-    let status = response.status();
-    if status != StatusCode::SWITCHING_PROTOCOLS {
-        let body = Limited::new(response.into_body(), ERROR_BYTES_MAX)
-            .collect()
-            .await?;
-        let message = http_engine::error_message(status, &body.to_bytes());
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        let message = rejection_message(response).await;
         return Ok(Err(EngineError::Rejected(error_message::simplify(&message))));
     }
     let upgraded = hyper::upgrade::on(response)
@@ -192,9 +182,9 @@ impl FrameReader {
                 return Ok(None);
             }
             self.read.read_exact(&mut header[1..]).await?;
-            let [stream, _, _, _, length @ ..] = header;
+            let (stream, length) = decode_frame_header(header);
             self.stderr = stream == STDERR_STREAM_ID;
-            self.remaining = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
+            self.remaining = length;
         }
         let max_bytes = if self.framed {
             self.remaining.min(CHUNK_BYTES_MAX)

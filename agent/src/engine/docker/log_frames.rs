@@ -11,19 +11,19 @@ use bollard::errors::Error as ClientError;
 use bytes::{Buf as _, BytesMut};
 use futures::{StreamExt as _, TryFutureExt as _, stream};
 use http::{Request, Response};
-use http_body_util::{BodyExt as _, Limited};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use shoal_docker_api::engine as http_engine;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::exec::{ERROR_BYTES_MAX, FRAME_HEADER_BYTES, STDERR_STREAM_ID};
+use super::raw_response::{
+    ERROR_STREAM_ID, FRAME_HEADER_BYTES, STDERR_STREAM_ID, decode_frame_header, rejection_message,
+};
 use super::{CALL_TIMEOUT, DockerEngine, convert, error_chain};
 use crate::engine::{EngineError, EngineResult, EngineStream, LogChunk, LogQuery};
 
-/// The stream id of the Engine's own errors.
-const ERROR_STREAM_ID: u8 = 3;
-/// The start of such an error. In a terminal's output, only this text marks it.
+/// The start of the Engine's own errors. In a terminal's output, only this text marks it.
 const ERROR_PREFIX: &str = "Error grabbing logs: ";
 /// The length from which a terminal's line is passed on without waiting for its end.
 const TERMINAL_LINE_BYTES_MAX: usize = 64 << 10;
@@ -63,13 +63,10 @@ async fn open(engine: DockerEngine, path: String) -> EngineResult<Incoming> {
     if status.is_success() {
         return Ok(response.into_body());
     }
-    let body = Limited::new(response.into_body(), ERROR_BYTES_MAX)
-        .collect()
-        .await;
-    let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+    let message = rejection_message(response).await;
     Err(engine.convert_error(ClientError::DockerResponseServerError {
         status_code: status.as_u16(),
-        message: http_engine::error_message(status, &body),
+        message,
     }))
 }
 
@@ -124,10 +121,10 @@ impl LogDecoder {
             let length = terminal_chunk_length(&self.buffer);
             return length.map(|length| self.take_terminal_bytes(length)).transpose();
         }
-        let Some(&[stream, _, _, _, length @ ..]) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() else {
+        let Some(&header) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(None);
         };
-        let length = u32::from_be_bytes(length) as usize;
+        let (stream, length) = decode_frame_header(header);
         if self.buffer.len() - FRAME_HEADER_BYTES < length {
             return Ok(None);
         }
