@@ -84,6 +84,7 @@ impl Handler {
         }
         response.map(|content| ResponseBody {
             content: if is_head { Content::Empty } else { content },
+            has_ended: false,
             entry,
             request: open,
         })

@@ -52,9 +52,28 @@ pub(crate) fn close_after(response: &mut Response<Content>) {
 /// A response's content, with the state that lasts until it is sent.
 pub(crate) struct ResponseBody {
     pub(crate) content: Content,
+    /// Whether the content has returned its end, its trailers or an error.
+    pub(crate) has_ended: bool,
     /// Dropped before `request`, whose end can complete a drain.
     pub(crate) entry: Option<Box<AccessEntry>>,
     pub(crate) request: OpenRequest,
+}
+
+impl ResponseBody {
+    fn log_cut_by(&mut self, side: &str) {
+        if let Some(entry) = &mut self.entry {
+            entry.set("cut_by", side);
+        }
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        // hyper does not poll for the end of a body whose last byte it has.
+        if !self.has_ended && !self.is_end_stream() && self.size_hint().exact() != Some(0) {
+            self.log_cut_by("client");
+        }
+    }
 }
 
 impl Body for ResponseBody {
@@ -73,7 +92,9 @@ impl Body for ResponseBody {
         self.request.connection.note_progress();
         if matches!(frame, Some(Err(_))) {
             self.request.connection.is_truncated.store(true, Relaxed);
+            self.log_cut_by("task");
         }
+        self.has_ended = !matches!(&frame, Some(Ok(frame)) if frame.is_data());
         if let (Some(entry), Some(Ok(frame))) = (&mut self.entry, &frame) {
             entry.body_bytes += frame.data_ref().map_or(0, Bytes::len);
         }

@@ -183,6 +183,7 @@ struct LoggedRequest {
     service: Option<String>,
     service_id: Option<String>,
     task: Option<String>,
+    cut_by: Option<String>,
 }
 
 impl LoggedRequest {
@@ -202,6 +203,7 @@ impl LoggedRequest {
             task_id: self.task.unwrap_or_default(),
             task_name: String::new(),
             node_name: String::new(),
+            cut_by: self.cut_by.unwrap_or_default(),
         }
     }
 }
@@ -300,6 +302,14 @@ mod tests {
     fn restricted_search_finds_only_the_listed_services() {
         assert_eq!(paths(search_with(|_| {}, Some(&["blog"]))), "/broken");
         assert_eq!(paths(search_with(|_| {}, Some(&[]))), "");
+    }
+
+    #[test]
+    fn entry_names_the_side_that_cut_the_response() {
+        let mut search = search_with(|_| {}, None);
+        let cut = line(1, None, "/", 200, 0.1).replace('{', r#"{"cut_by":"task","#);
+        assert_eq!(search.examine(&cut), None);
+        assert_eq!(search.found[0].cut_by, "task");
     }
 
     #[test]

@@ -156,6 +156,36 @@ async fn silent_and_slow_clients_are_disconnected() {
 }
 
 #[tokio::test]
+async fn the_access_log_names_the_side_that_cut_a_response() {
+    let mut rig = Rig::start().await;
+    rig.settings().access_log = true;
+    rig.apply().await;
+    let echoed = |header: &str, body: &str| request("POST", "/", &[header]) + body;
+    // The client leaves once it has received `last`, and stays if that is empty.
+    for (text, last, cut_by) in [
+        (request("CUT", "/", &[]), "", Some("task")),
+        (request("HOLD", "/", &[]), "half\r\n", Some("client")),
+        (echoed("Content-Length: 5", "whole"), "\r\n\r\nwhole", None),
+        (
+            echoed("Transfer-Encoding: chunked", "5\r\nwhole\r\n0\r\n\r\n"),
+            "whole\r\n0\r\n\r\n",
+            None,
+        ),
+    ] {
+        let mut client = rig.connect().await;
+        send(&mut client, &text).await;
+        read_until(&mut client, last).await;
+        let _open = last.is_empty().then_some(client);
+        let line = read_until(rig.process.stdout.as_mut().unwrap(), "\n").await;
+        let entry: serde_json::Value = serde_json::from_str(&line).unwrap();
+        assert!(
+            entry["status"] == 200 && entry["cut_by"].as_str() == cut_by,
+            "{line}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn the_access_log_has_no_secrets_and_never_blocks() {
     let mut rig = Rig::start().await;
     rig.get("/unlogged", &[]).await;

@@ -36,14 +36,17 @@ async fn serve(mut stream: TcpStream, number: u8, open: watch::Sender<usize>) {
     open.send_modify(|count| *count += 1);
     let mut start = [0; 3];
     let _ = stream.peek(&mut start).await;
-    // The method CUT gets half a response.
-    if &start == b"CUT" {
+    // The methods CUT and HOLD get half a response. HOLD then waits until the proxy closes the connection.
+    if matches!(&start, b"CUT" | b"HOL") {
         read_until(&mut stream, "\r\n\r\n").await;
         send(
             &mut stream,
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n",
         )
         .await;
+        if &start == b"HOL" {
+            let _ = stream.peek(&mut start).await;
+        }
         return open.send_modify(|count| *count -= 1);
     }
     let is_used = std::sync::atomic::AtomicBool::new(false);

@@ -119,13 +119,17 @@ fn list_item(entry: &AccessLogEntry) -> ListItem {
     } else {
         &entry.task_name
     };
+    let status = match entry.cut_by.as_str() {
+        "" => entry.status.to_string(),
+        side => format!("{} (cut by {side})", entry.status),
+    };
     ListItem {
         id: String::new(),
         cells: vec![
             local_time(at, "%Y-%m-%d %H:%M:%S"),
             entry.node_name.clone(),
             entry.client.clone(),
-            entry.status.to_string(),
+            status,
             format!("{duration_ms:.0}ms"),
             or_dash(target).to_owned(),
             format!("{} {}{}", entry.method, entry.host, entry.path),
@@ -134,14 +138,27 @@ fn list_item(entry: &AccessLogEntry) -> ListItem {
             "At": inspect::time(at), "Node": entry.node_name, "Client": entry.client, "Protocol": entry.protocol,
             "Method": entry.method, "Host": entry.host, "Path": entry.path, "Status": entry.status,
             "Bytes": entry.body_bytes, "DurationMs": duration_ms, "Service": entry.service_name,
-            "Task": entry.task_name, "TaskID": entry.task_id,
+            "Task": entry.task_name, "TaskID": entry.task_id, "CutBy": entry.cut_by,
         }),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{parse_hostname, parse_status};
+    use super::{AccessLogEntry, list_item, parse_hostname, parse_status};
+
+    #[test]
+    fn status_shows_that_a_response_was_cut() {
+        for (cut_by, expected) in [("", "200"), ("task", "200 (cut by task)")] {
+            let item = list_item(&AccessLogEntry {
+                status: 200,
+                cut_by: cut_by.to_owned(),
+                ..AccessLogEntry::default()
+            });
+            assert_eq!(item.cells[3], expected);
+            assert_eq!(item.data["CutBy"], cut_by);
+        }
+    }
 
     #[test]
     fn status_is_a_code_or_a_class() {
