@@ -71,7 +71,7 @@ impl LogArchive {
         }
     }
 
-    /// Cancels the running copies, and saves no further logs.
+    /// Cancels the running copies and the waits for a log to open, and saves no further logs.
     pub(crate) fn close(&self) {
         self.closed.cancel();
     }
@@ -132,7 +132,10 @@ pub(crate) struct UnsavedLog {
 impl UnsavedLog {
     /// Starts to copy the log in the background. Returns when the container may be removed, and only logs a failure.
     pub(crate) async fn start_copy(self, engine: &dyn Engine) {
-        let opened = timeout(OPEN_TIMEOUT, self.open(engine)).await;
+        let opening = timeout(OPEN_TIMEOUT, self.open(engine));
+        let Some(opened) = self.archive.closed.run_until_cancelled(opening).await else {
+            return;
+        };
         match opened {
             Ok(Ok(Some(chunks))) => {
                 tokio::spawn(self.copy_until_closed(chunks));

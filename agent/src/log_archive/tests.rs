@@ -118,6 +118,21 @@ async fn truncated_file_is_an_error() {
     assert!(read(&log, None).await.is_err());
 }
 
+#[tokio::test(start_paused = true)]
+async fn closing_ends_the_wait_for_a_log_that_hangs() {
+    let (_dir, archive) = new_archive();
+    let (mut node, container) = exited(1);
+    node.engine.log_delay = OPEN_TIMEOUT * 2;
+    let (log, engine) = (archive.prepare(&container).unwrap(), FakeEngine::new(node.engine));
+    let started = Instant::now();
+    let close = async {
+        sleep(Duration::from_secs(1)).await;
+        archive.close();
+    };
+    tokio::join!(log.start_copy(&engine), close);
+    assert!(started.elapsed() < OPEN_TIMEOUT);
+}
+
 #[test]
 fn closed_archive_saves_nothing() {
     let (_dir, archive) = new_archive();
