@@ -19,16 +19,20 @@ use shoal_client::exit::usage_error;
 use shoal_compose::build::{self, BuildPlatform, ImageBuild};
 use shoal_proto::digest::Digest;
 use shoal_proto::object::service::{Platform, ServiceSpec};
-use shoal_proto::spec::container::{ContainerSpec, PullPolicy};
+use shoal_proto::spec::container::PullPolicy;
 use shoal_proto::spec::image::{IMAGE_SOURCE_LABEL, UPLOAD_ID_CHARS, to_familiar};
 
 use self::docker::BuildRun;
 pub(super) use self::docker::DockerCli;
-use super::keep::{copy_image, keeps_image};
+use super::keep::{copy_image, has_same_content, keeps_image};
 
 /// Container label with the ID of a locally built image that has no digest. A rebuild changes the label and
 /// so replaces the tasks.
 pub(super) const BUILT_LABEL: &str = "io.shoal.built";
+
+/// Container label with the image IDs of an upload for several platforms, separated by commas. The tag of such an upload
+/// also depends on its name, so the tag alone does not identify the content.
+pub(super) const UPLOAD_IDS_LABEL: &str = "io.shoal.upload-ids";
 
 /// Maximum length of an image tag.
 const TAG_CHARS_MAX: usize = 128;
@@ -91,16 +95,6 @@ impl BuiltImage {
         matches!(self.place, ImagePlace::Upload { .. })
     }
 
-    /// Returns whether `container` runs an upload of this content, under any name.
-    fn is_upload_in(&self, container: &ContainerSpec) -> bool {
-        let (ImagePlace::Upload { ids, .. }, Some((name, _))) =
-            (&self.place, container.image.rsplit_once('-'))
-        else {
-            return false;
-        };
-        container.is_uploaded() && container.image == upload_tag(name, ids)
-    }
-
     /// Runs `action` while the image's local tag names the build for a node's platform. The tag then returns to the
     /// local Engine's platform, because that Engine may be a node too.
     pub(super) async fn with_platform(
@@ -132,8 +126,15 @@ impl BuiltImage {
         container.image_digest = None;
         match &self.place {
             ImagePlace::Registry(digest) => container.image_digest = Some(digest.clone()),
-            // The image is in no registry, so the nodes must not try to pull it.
-            ImagePlace::Upload { .. } => container.pull = PullPolicy::Never,
+            ImagePlace::Upload { ids, .. } => {
+                // The image is in no registry, so the nodes must not try to pull it.
+                container.pull = PullPolicy::Never;
+                if ids.len() > 1 {
+                    container
+                        .labels
+                        .insert(UPLOAD_IDS_LABEL.to_owned(), ids.join(","));
+                }
+            }
             ImagePlace::Engine(id) => {
                 anstream::eprintln!(
                     "warning: {}: {} was built locally and not pushed, so only a node that uses this \
@@ -227,12 +228,13 @@ pub(super) async fn keep_running_names(
             continue;
         };
         let offered = &service.template.container;
-        let own = running.get(&service.name).filter(|current| {
-            result.is_upload_in(&current.template.container) || keeps_image(current, service, offered)
-        });
+        let own = running
+            .get(&service.name)
+            .filter(|current| keeps_image(current, service, offered));
         let is_shared = |other: &&ServiceSpec| {
             let container = &other.template.container;
-            result.is_upload_in(container)
+            result.needs_upload()
+                && has_same_content(container, offered)
                 && fresh.get(&other.name).is_some_and(|its| its.image == result.image)
                 // The caller may lack the right to send another stack's image.
                 && !container.labels.contains_key(IMAGE_SOURCE_LABEL)
@@ -387,7 +389,7 @@ fn validate_push_targets<'a>(builds: impl Iterator<Item = (&'a str, &'a ImageBui
 }
 
 /// Returns the tag of an upload of `image` whose platforms have the image IDs `ids`.
-fn upload_tag(image: &str, ids: &[String]) -> String {
+pub(super) fn upload_tag(image: &str, ids: &[String]) -> String {
     if let [id] = ids {
         return content_tag(image, id);
     }

@@ -10,15 +10,15 @@ use shoal_compose::{Findings, LoadedStack};
 use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::IMAGE_LABEL;
 use shoal_proto::spec::container::{ContainerSpec, PullPolicy};
-use shoal_proto::spec::image::{IMAGE_SOURCE_LABEL, UPLOAD_ID_CHARS};
+use shoal_proto::spec::image::IMAGE_SOURCE_LABEL;
 use shoal_text::escape;
 
-use super::build::{BUILT_LABEL, BuildMode};
+use super::build::{BUILT_LABEL, BuildMode, UPLOAD_IDS_LABEL, upload_tag};
 use super::deploy::PrepareOptions;
 use crate::command::images::ResolvePolicy;
 
 /// The container labels of an image that its tag in a registry may not stand for.
-const ORIGIN_LABELS: [&str; 2] = [BUILT_LABEL, IMAGE_SOURCE_LABEL];
+const ORIGIN_LABELS: [&str; 3] = [BUILT_LABEL, IMAGE_SOURCE_LABEL, UPLOAD_IDS_LABEL];
 
 /// Gives the services with `build:` the images that they run. Returns the names of the services whose image needs no
 /// lookup.
@@ -86,16 +86,30 @@ fn running_build<'r>(
 }
 
 /// Returns whether two images are known to be identical, whatever their names. An upload differs from an image in a
-/// registry, because the nodes get them from different places. The tag of an upload for several platforms depends on
-/// its name, so only equal names match there.
+/// registry, because the nodes get them from different places.
 pub(super) fn has_same_content(a: &ContainerSpec, b: &ContainerSpec) -> bool {
-    let id = |container: &ContainerSpec| match container.is_uploaded() {
-        true => Some(String::from_iter(
-            container.image.chars().rev().take(UPLOAD_ID_CHARS),
-        )),
-        false => container.image_digest.clone(),
+    if !a.is_uploaded() || !b.is_uploaded() {
+        return a.is_uploaded() == b.is_uploaded()
+            && a.image_digest == b.image_digest
+            && (a.image_digest.is_some() || a.image == b.image);
+    }
+    // Two uploads are identical if one list of image IDs yields both tags. A single ID is the end of the tag. An upload
+    // by release 0.4.0 has no label, so the other one's may have to do.
+    let yields_both = |list: &str| {
+        let ids = Vec::from_iter(list.split(',').map(str::to_owned));
+        [&a.image, &b.image].into_iter().all(|image| {
+            image
+                .rsplit_once('-')
+                .is_some_and(|(name, _)| *image == upload_tag(name, &ids))
+        })
     };
-    a.is_uploaded() == b.is_uploaded() && id(a) == id(b) && (id(a).is_some() || a.image == b.image)
+    let labels = [a, b]
+        .into_iter()
+        .filter_map(|container| container.labels.get(UPLOAD_IDS_LABEL));
+    labels
+        .map(String::as_str)
+        .chain(a.image.rsplit('-').next())
+        .any(yields_both)
 }
 
 /// Returns whether the service that runs as `current` keeps its image when `wanted` would get that of `offered`. Another
@@ -118,6 +132,7 @@ pub(super) fn copy_image(from: &TaskTemplate, to: &mut TaskTemplate) {
         container.pull = PullPolicy::Never;
     }
     for label in ORIGIN_LABELS {
+        container.labels.remove(label);
         if let Some(value) = from.container.labels.get(label) {
             container.labels.insert(label.to_owned(), value.clone());
         }

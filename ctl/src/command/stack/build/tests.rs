@@ -16,10 +16,10 @@ use shoal_proto::spec::container::{ContainerSpec, PullPolicy};
 use shoal_proto::spec::image::IMAGE_SOURCE_LABEL;
 
 use super::{
-    BUILT_LABEL, BuildMode, BuiltImage, DockerCli, ImagePlace, build_all, content_tag, keep_running_names,
+    BUILT_LABEL, BuildMode, DockerCli, UPLOAD_IDS_LABEL, build_all, content_tag, keep_running_names,
     upload_tag,
 };
-use crate::command::stack::keep::copy_image;
+use crate::command::stack::keep::{copy_image, has_same_content};
 
 const FILE: &str = "
 services:
@@ -523,23 +523,42 @@ fn appends_the_image_id_to_the_tag() {
     }
 }
 
+const TWO_PLATFORMS: &str = "services: {web: {build: {platforms: [linux/amd64, linux/arm64]}}}";
+
+/// Gives an upload for several platforms the tag that it would have in the stack `other`. Release 0.4.0 set no label.
+fn upload_as_other_without_label(service: &mut ServiceSpec) {
+    let container = &mut service.template.container;
+    let list = container.labels.remove(UPLOAD_IDS_LABEL).unwrap();
+    let ids = Vec::from_iter(list.split(',').map(str::to_owned));
+    container.image = upload_tag("other-web", &ids);
+}
+
+#[tokio::test]
+async fn a_build_keeps_an_unlabelled_upload_for_several_platforms() {
+    let (web, services) = rebuild(TWO_PLATFORMS, BuildMode::Local, upload_as_other_without_label).await;
+    assert_eq!(services, [web]);
+}
+
 #[test]
 fn recognises_an_upload_for_several_platforms_under_another_name() {
     let ids = ["1", "2", "3"].map(|digit| digit.repeat(64));
-    let built = BuiltImage {
-        image: upload_tag("st-api", &ids[..2]),
-        place: ImagePlace::Upload {
-            tags: Vec::new(),
-            ids: ids[..2].to_vec(),
-        },
-        platforms: Vec::new(),
+    let upload = |name: &str, ids: &[String], label: Option<&[String]>| ContainerSpec {
+        image: upload_tag(name, ids),
+        pull: PullPolicy::Never,
+        labels: BTreeMap::from_iter(label.map(|ids| (UPLOAD_IDS_LABEL.to_owned(), ids.join(",")))),
+        ..ContainerSpec::default()
     };
-    for (running, expected) in [(&ids[..2], true), (&ids[1..], false)] {
-        let container = ContainerSpec {
-            image: upload_tag("st-web", running),
-            pull: PullPolicy::Never,
-            ..ContainerSpec::default()
-        };
-        assert_eq!(built.is_upload_in(&container), expected);
+    let (same, other) = (&ids[..2], &ids[1..]);
+    let staging = upload("staging-db", same, Some(same));
+    for (running, label, expected) in [
+        (same, Some(same), true),
+        (same, None, true),
+        (other, Some(other), false),
+        // `service update --image` leaves the label of the previous image.
+        (other, Some(same), false),
+    ] {
+        let production = upload("shop-db", running, label);
+        assert_eq!(has_same_content(&production, &staging), expected);
+        assert_eq!(has_same_content(&staging, &production), expected);
     }
 }
