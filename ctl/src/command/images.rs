@@ -16,7 +16,7 @@ use shoal_proto::spec::image::to_familiar;
 use super::warn;
 
 /// Substrings of registry errors that mean that the image or tag does not exist.
-const NOT_FOUND_ERRORS: [&str; 3] = ["manifest unknown", "name unknown", ": not found"];
+pub(super) const NOT_FOUND_ERRORS: [&str; 3] = ["manifest unknown", "name unknown", ": not found"];
 
 /// When an image tag is resolved to a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -32,8 +32,8 @@ pub(super) enum ResolvePolicy {
 
 /// An image's digest, if known, and the platforms it was built for.
 pub(super) struct ResolvedImage {
-    digest: Option<String>,
-    platforms: Vec<Platform>,
+    pub(super) digest: Option<String>,
+    pub(super) platforms: Vec<Platform>,
 }
 
 /// An image reference in the form that its usual spellings share, such as `nginx` and `docker.io/library/nginx:latest`.

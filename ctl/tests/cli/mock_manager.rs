@@ -21,6 +21,7 @@ mod project;
 mod responses;
 mod round_trips;
 mod server;
+mod unpinned;
 mod volumes;
 
 use std::process::{Child, Command, Output, Stdio};

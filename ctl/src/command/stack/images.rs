@@ -11,7 +11,7 @@ use shoal_proto::object::stack::{GitCommit, StackSpec};
 use super::build::{DockerCli, build_all, keep_running_names};
 use super::deploy::PrepareOptions;
 use super::{commit, grants, images_from, keep, ship};
-use crate::command::images::ImageResolver;
+use crate::command::images::{ImageResolver, ResolvePolicy};
 
 /// Builds, keeps or takes the images that have `build:`, and pins the others to digests. The builds and uploads are slow,
 /// so they come last. Returns the credentials to store in the cluster, and the commit of the code.
@@ -25,7 +25,8 @@ pub(super) async fn settle(
     let (spec, mode) = (&mut converted.spec, options.build_mode);
     let services = spec.services.as_mut_slice();
     let (settled, commit) = if let Some(source) = options.images_from {
-        images_from::take_images(cluster, (loaded, source), services, running).await?
+        let credentials = (options.resolve != Some(ResolvePolicy::Never)).then_some(credentials);
+        images_from::take_images(cluster, (loaded, source), services, running, credentials).await?
     } else if mode.builds() {
         let names = services.iter().map(|service| service.name.clone());
         let built = Vec::from_iter(names.filter(|name| build_for(&loaded.builds, name).is_some()));

@@ -2,12 +2,14 @@
 //!
 //! Only the reference is taken: a digest, or the tag of an upload. The nodes copy an upload from those of the other stack.
 //! A service without `build:` must name the image that its namesake runs, so that a database never changes its version
-//! unasked.
+//! unasked. The module [`unpinned`] handles a namesake that has only a tag.
+
+mod unpinned;
 
 use std::collections::BTreeMap;
 
 use anyhow::ensure;
-use shoal_client::api::{ClusterClient, ServiceRow};
+use shoal_client::api::{ClusterClient, RegistryCredential, ServiceRow};
 use shoal_client::exit::{Exit, ExitError};
 use shoal_compose::LoadedStack;
 use shoal_compose::build::{build_for, shared_build};
@@ -21,16 +23,17 @@ use shoal_text::escape;
 use super::commit;
 use super::deploy::stack_services;
 use super::keep::{copy_image, has_same_content, keeps_image};
-use crate::command::warn;
 
 /// Gives `services` the images of the stack `source`. Returns the names of those that got one, and that stack's commit.
+/// `credentials` are those for lookups in a registry, or `None` if no registry may be queried.
 ///
-/// Fails if the stack has no image to take, or lacks that of a service with `build:`.
+/// Fails if the stack has no image to take, lacks that of a service with `build:`, or runs one that cannot be taken exactly.
 pub(super) async fn take_images(
     cluster: &mut ClusterClient,
     (loaded, source): (&LoadedStack, &str),
     services: &mut [ServiceSpec],
     running: &BTreeMap<String, ServiceSpec>,
+    credentials: Option<&BTreeMap<String, RegistryCredential>>,
 ) -> anyhow::Result<(Vec<String>, Option<GitCommit>)> {
     let source = cluster.stack(source).await?.name;
     let rows = stack_services(cluster, &source).await?;
@@ -41,8 +44,8 @@ pub(super) async fn take_images(
     };
     let (mut taken, mut lenders, mut by_build) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
     for service in services {
-        let name = &service.name;
-        let owner = build_for(&loaded.builds, name).map(|(owner, _)| owner);
+        let name = service.name.clone();
+        let owner = build_for(&loaded.builds, &name).map(|(owner, _)| owner);
         let Some(row) = namesake(name.as_str()).or_else(|| namesake(owner?)) else {
             ensure!(
                 owner.is_none(),
@@ -56,37 +59,24 @@ pub(super) async fn take_images(
         };
         check_settled(row, &source)?;
         let lender = cluster.service(&row.service.id.text()).await?.spec();
-        if !can_take(&lender, (name.as_str(), &service.template), owner.is_some())? {
-            continue;
-        }
+        check_image(&lender, (name.as_str(), &service.template), owner.is_some())?;
         if let Some(build) = owner.map(|owner| shared_build(&loaded.builds, owner)) {
             let others: &mut Vec<_> = by_build.entry(build).or_default();
             (others.iter()).try_for_each(|other| check_same_release(other, &lender, &source))?;
             others.push(lender.clone());
         }
         let current = running.get(name.as_str());
-        let kept = current.filter(|current| keeps_image(current, service, &lender.template.container));
-        let template = &mut service.template;
-        if let Some(current) = kept {
-            copy_image(&current.template, template);
+        if lender.template.container.has_fixed_image() {
+            take_fixed(
+                cluster,
+                (&lender, source.as_str()),
+                service,
+                current,
+                owner.is_some(),
+            )
+            .await?;
         } else {
-            let is_uploaded = lender.template.container.is_uploaded();
-            if is_uploaded {
-                check_rights(cluster, &source).await?;
-            }
-            copy_image(&lender.template, template);
-            if is_uploaded || owner.is_some() {
-                let labels = &mut template.container.labels;
-                labels.insert(IMAGE_SOURCE_LABEL.to_owned(), source.clone());
-            }
-        }
-        let image = escape::line(&template.container.image);
-        match kept {
-            Some(_) => anstream::eprintln!(
-                "note: {name} keeps the image {image}, which is identical to that of {}",
-                lender.name
-            ),
-            None => anstream::eprintln!("note: {name} takes the image {image} from {}", lender.name),
+            unpinned::take(cluster, (&lender, source.as_str()), service, current, credentials).await?;
         }
         taken.push(name.clone());
         lenders.insert(lender.name.clone(), lender);
@@ -96,6 +86,46 @@ pub(super) async fn take_images(
         "stack {source} has no image for these services: compare their names with `shoal stack services {source}`"
     );
     Ok((taken, commit::of_stack(cluster, &source, &lenders).await?))
+}
+
+/// Gives `service` the pinned or uploaded image of `lender`, unless it already runs that content as `current`.
+async fn take_fixed(
+    cluster: &mut ClusterClient,
+    (lender, source): (&ServiceSpec, &str),
+    service: &mut ServiceSpec,
+    current: Option<&ServiceSpec>,
+    is_built: bool,
+) -> anyhow::Result<()> {
+    let lent = &lender.template.container;
+    if let Some(current) = current.filter(|current| keeps_image(current, service, lent)) {
+        copy_image(&current.template, &mut service.template);
+        anstream::eprintln!(
+            "note: {} keeps the image {}, which is identical to that of {}",
+            service.name,
+            escape::line(&current.template.container.image),
+            lender.name
+        );
+        return Ok(());
+    }
+    if lent.is_uploaded() {
+        check_rights(cluster, source).await?;
+    }
+    copy_image(&lender.template, &mut service.template);
+    if lent.is_uploaded() || is_built {
+        let labels = &mut service.template.container.labels;
+        labels.insert(IMAGE_SOURCE_LABEL.to_owned(), source.to_owned());
+    }
+    print_taken(service, lender);
+    Ok(())
+}
+
+fn print_taken(service: &ServiceSpec, lender: &ServiceSpec) {
+    let image = escape::line(&service.template.container.image);
+    anstream::eprintln!(
+        "note: {} takes the image {image} from {}",
+        service.name,
+        lender.name
+    );
 }
 
 /// Fails if a job has another image than a service of the same build. A rollback leaves a migration at the newer one.
@@ -123,12 +153,12 @@ fn check_settled(row: &ServiceRow, source: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns whether the service `name` can take the image of `lender`. Fails if the file's image cannot stand in for it.
-fn can_take(
+/// Fails if the image of `lender` cannot stand in for the one that the file gives the service `name`.
+fn check_image(
     lender: &ServiceSpec,
     (name, template): (&str, &TaskTemplate),
     is_built: bool,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<()> {
     let (lender, lent) = (&lender.name, &lender.template.container);
     let (own_image, lent_image) = (&template.container.image, &lent.image);
     ensure!(
@@ -136,17 +166,11 @@ fn can_take(
         "{name} names the image {own_image}, but {lender} runs {lent_image}: name that image in the file, or deploy only \
          the other services"
     );
-    if lent.has_fixed_image() {
-        return Ok(true);
-    }
     ensure!(
-        !is_built,
+        !is_built || lent.has_fixed_image(),
         "{lender} runs {lent_image}, which was neither pushed nor uploaded: deploy it with --build and --push or --ship"
     );
-    warn(&[format!(
-        "{lender} runs {lent_image} without a digest, so {name} may get another version of it"
-    )]);
-    Ok(false)
+    Ok(())
 }
 
 /// Fails if the managers would refuse to copy an upload of the stack `source` for the caller's tasks.
