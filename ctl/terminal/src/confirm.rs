@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, IsTerminal as _, Write as _};
 
 use clap::Args;
 use shoal_client::exit::{Exit, ExitError, usage_error};
+use shoal_client::ssh::open_terminal;
 
 /// The option that skips the confirmation prompt.
 #[derive(Debug, Clone, Copy, Args)]
@@ -37,8 +38,12 @@ pub async fn ask(description: &str, flag: &str) -> anyhow::Result<()> {
 
 /// Prompts for confirmation on standard input, which must be a terminal.
 pub async fn prompt(description: &str) -> anyhow::Result<()> {
-    anstream::eprint!("{description}. Continue? [y/N] ");
-    std::io::stderr().flush()?;
+    let question = format!("{description}. Continue? [y/N] ");
+    // Standard error may be redirected, so it serves only a process without a controlling terminal.
+    match open_terminal() {
+        Ok(mut terminal) => terminal.write_all(question.as_bytes())?,
+        Err(_) => std::io::stderr().write_all(question.as_bytes())?,
+    }
     read_confirmation(BufReader::new(std::io::stdin())).await
 }
 

@@ -42,3 +42,24 @@ fn full_disk_is_an_error_but_broken_pipe_is_not() {
     drop(reader);
     assert_eq!(run_stack_config(writer).status.code(), Some(0));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn question_reaches_the_terminal_when_errors_are_redirected() {
+    let folder = tempfile::tempdir().expect("the directory is created");
+    let answer = folder.path().join("answer");
+    std::fs::write(&answer, "n\n").expect("a file is written");
+    let output = Command::new("script")
+        .args(["-qec", "\"$PROGRAM\" cluster purge 2>errors", "/dev/null"])
+        .current_dir(folder.path())
+        .env("SHELL", "/bin/sh")
+        .env("PROGRAM", env!("CARGO_BIN_EXE_shoal"))
+        .env("SHOAL_HOST", format!("unix://{}/sock", folder.path().display()))
+        .stdin(std::fs::File::open(answer).expect("the file exists"))
+        .output()
+        .expect("`script` starts");
+    let screen = String::from_utf8_lossy(&output.stdout);
+    assert!(screen.contains("Continue? [y/N]"), "{screen}");
+    let errors = std::fs::read_to_string(folder.path().join("errors")).expect("the file exists");
+    assert!(errors.contains("cancelled"), "{errors}");
+}

@@ -11,6 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shoal_client::exit::{Exit, ExitError, usage_error};
 use shoal_client::session::Session;
+use shoal_client::ssh::open_terminal;
 use shoal_client::{clock, inspect};
 use shoal_proto::cluster_backup::{self, Encryption, KeyFiles, Manifest, Passphrase};
 use shoal_terminal::render::output::{Format, FormatArgs, print_line, write_stdout};
@@ -120,10 +121,10 @@ fn encryption(args: &ClusterBackupArgs) -> anyhow::Result<Encryption> {
 
 /// Reads a line from the terminal without echoing it.
 fn prompt(label: &str) -> io::Result<String> {
-    let terminal = console::Term::stderr();
-    if !terminal.is_term() || !io::stdin().is_terminal() {
+    if !io::stdin().is_terminal() {
         return Err(io::Error::other("there is no terminal"));
     }
+    let terminal = console::Term::read_write_pair(open_terminal()?, open_terminal()?);
     terminal.write_str(&format!("{label}: "))?;
     terminal.read_secure_line()
 }
