@@ -23,8 +23,7 @@ const CONCURRENT_READS_MAX: usize = 32;
 /// The target and scope of a rollback.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RollbackOptions {
-    /// The revision number to roll back to. Zero selects the previous revision, which for a stack is the last
-    /// one that converged.
+    /// The revision number to roll back to. Zero leaves the choice to the managers.
     pub to_revision: u64,
     /// Whether to restore the settings as well as the task template.
     pub settings: bool,

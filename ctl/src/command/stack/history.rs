@@ -43,7 +43,7 @@ pub struct StackInspectArgs {
 /// Arguments of `stack rollback`.
 #[derive(Debug, Args)]
 pub struct StackRollbackArgs {
-    /// Revision to roll back to; defaults to the most recent earlier revision that converged
+    /// Revision to roll back to; defaults to the last earlier one that converged, or else was superseded
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     to: u64,
     /// Also restore the settings from that revision's file: replicas, policies, labels and published ports
