@@ -106,6 +106,11 @@ fn password_changes_and_the_old_one_is_refused(team: &Team) -> Result<()> {
     team.step("password", || team.run(&commands))?
         .assert_converged_to("job");
     assert_exit(&log_in()?, 1, &["password authentication failed"]);
+    assert_exit(
+        &team.run("shoal stack rollback shop")?,
+        2,
+        &["shop_postgres", "--yes"],
+    );
     assert_eq!(team.cluster.running("shop_db"), database);
     assert_eq!(team.image_ids("shop_web")?, images);
     Ok(())

@@ -158,7 +158,7 @@ const LAYERINGS: &[Layering] = &[
         layers: &[
             &["clock", "context", "exit", "notice", "restart", "ssh"],
             &["api"],
-            &["inspect", "registry_auth", "session"],
+            &["inspect", "registry_auth", "restored_secrets", "session"],
             &["view"],
             &["plan"],
         ],

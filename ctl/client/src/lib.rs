@@ -9,6 +9,7 @@ pub mod notice;
 pub mod plan;
 pub mod registry_auth;
 pub mod restart;
+pub mod restored_secrets;
 pub mod session;
 pub mod ssh;
 pub mod view;

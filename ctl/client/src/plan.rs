@@ -14,7 +14,6 @@ pub mod interruption;
 mod release;
 pub mod render;
 mod schedule;
-pub mod secrets;
 
 use std::collections::{BTreeMap, BTreeSet};
 

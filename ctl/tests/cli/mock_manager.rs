@@ -19,6 +19,7 @@ mod names;
 mod outcome;
 mod project;
 mod responses;
+mod rollback;
 mod round_trips;
 mod server;
 mod unpinned;

@@ -83,7 +83,7 @@ fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
     expect_output(cluster, print_configs, SUCCESS, &["anna:two:1\nanna:two:2"])?;
     let versions = "shoal secret ls --format '{{.Name}} {{json .Versions}} {{join .UsedBy \",\"}}'";
     expect_output(cluster, versions, SUCCESS, &["day_key [1,2] day_web"])?;
-    expect_output(cluster, "shoal stack rollback day", SUCCESS, &["converged"])?;
+    expect_output(cluster, "shoal stack rollback --yes day", SUCCESS, &["converged"])?;
     expect_output(cluster, print_configs, SUCCESS, &["anna:one:1\nanna:one:2"])?;
     expect_output(cluster, "shoal secret ls", SUCCESS, &["day_web (version 1)"])?;
     check_short_names(cluster)?;

@@ -501,31 +501,3 @@ fn only_a_new_version_starts_a_release() {
     after.template.container.image.push_str("web:2");
     assert!(super::starts_release(&old, &after));
 }
-
-#[test]
-fn a_rollback_warns_about_each_secret_that_it_restores() {
-    let with = |secrets: Vec<SecretUse>| {
-        let mut spec = web();
-        spec.template.container.secrets = secrets;
-        Some(spec)
-    };
-    let other = SecretUse {
-        name: "shop_app2".to_owned(),
-        secret: Some(SecretId::new(Timestamp::from_ms(1), 2)),
-        ..secret(3)
-    };
-    for (current, expected) in [
-        (vec![secret(1)], None),
-        (vec![secret(2)], None),
-        (vec![secret(3)], Some("an earlier version of the secret shop_key")),
-        (vec![other], Some("the secret shop_key in place of shop_app2")),
-        (vec![], Some("the secret shop_key again")),
-    ] {
-        let rollback = change("rolled back", with(current), with(vec![secret(2)]));
-        let warnings = super::secrets::in_plan(&deployed(vec![rollback], SpecNames::default()));
-        let expected = expected.map(|secret| {
-            format!("the rollback gives shop_web {secret}: check that its value is still valid")
-        });
-        assert_eq!(warnings, expected.as_slice());
-    }
-}

@@ -12,18 +12,20 @@ use shoal_client::api::{
 use shoal_client::exit::{self, Exit, usage_error};
 use shoal_client::plan::{self, interruption};
 use shoal_client::registry_auth;
+use shoal_client::restored_secrets::RestoredSecrets;
 use shoal_client::session::Session;
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::update::{RolloutAction, RolloutDirection};
+use shoal_terminal::confirm::ConfirmArgs;
 use shoal_terminal::render::output::{Format, print_line};
 use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
 use shoal_text::image;
 
 use crate::command::images::{ImageResolver, resolved_image_of, set_resolved_image};
 use crate::command::stack::deploy::print_plan;
-use crate::command::stack::history::restored_secrets;
+use crate::command::stack::history::confirm_secrets;
 use crate::command::{failover, warn};
 use crate::flags::{self, FlagScope};
 
@@ -120,6 +122,8 @@ pub struct ServiceRollbackArgs {
     /// Also restore the settings: replicas, policies and labels
     #[arg(long)]
     settings: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
     #[command(flatten)]
     pub(super) wait: WaitArgs,
     /// Service name, ID or unique ID prefix
@@ -366,14 +370,39 @@ pub(crate) async fn rollback(session: &Session, args: ServiceRollbackArgs) -> an
         Err(error) if exit::from_error(&error) == Exit::NoManager => return Err(error),
         result => result.ok(),
     };
+    if let Some(before) = &before {
+        let secrets = restored_secrets(&mut cluster, before, args.to).await?;
+        // `service update --rollback` has no such flag, so the error names the command.
+        confirm_secrets(secrets, args.confirm, "--yes to `shoal service rollback`").await?;
+    }
     let response = cluster.rollback_service(&args.service, options).await?;
     warn(&response.warnings);
     args.wait.print_accepted(&format!("{}\n", args.service));
     if let Some(before) = before {
-        warn(&restored_secrets(&mut cluster, &before).await);
         warn_about_interruption(&mut cluster, &before.row).await;
     }
     wait::services(&mut cluster, vec![response.id], Goal::Settled, args.wait).await
+}
+
+/// Returns the secrets that a rollback to revision `to` would restore. Zero selects the managers' default.
+async fn restored_secrets(
+    cluster: &mut ClusterClient,
+    detail: &ServiceDetail,
+    to: u64,
+) -> anyhow::Result<RestoredSecrets> {
+    let service = &detail.row.service;
+    let mut others = cluster.revisions(&service.name).await?;
+    others.retain(|revision| revision.digest != detail.revision.digest);
+    let default = service.default_rollback_target(|id| others.iter().any(|revision| revision.id == id));
+    let target = others.iter().find(|revision| match to {
+        0 => Some(revision.id) == default,
+        number => revision.number == number,
+    });
+    match target {
+        Some(target) => RestoredSecrets::in_service(cluster, detail, &target.template).await,
+        // The managers reject this rollback.
+        None => Ok(RestoredSecrets::default()),
+    }
 }
 
 /// Handles `service update --rollback`, which exists for compatibility with Swarm.
@@ -381,6 +410,7 @@ async fn update_rollback(session: &Session, args: ServiceUpdateArgs) -> anyhow::
     let options = ServiceRollbackArgs {
         to: 0,
         settings: false,
+        confirm: ConfirmArgs { force: false },
         wait: args.wait,
         service: args.service,
     };

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::json;
-use shoal_client::api::{ClusterClient, DeployResult, RollbackOptions, ServiceDetail, StackChange};
+use shoal_client::api::{ClusterClient, DeployResult, RollbackOptions};
 use shoal_client::exit::Exit;
+use shoal_client::restored_secrets::RestoredSecrets;
 use shoal_client::session::Session;
 use shoal_client::view::stack::{action_label, running_revision, status_label};
 use shoal_client::view::{ListItem, time_ago};
 use shoal_client::{inspect, plan};
+use shoal_terminal::confirm::{self, ConfirmArgs};
 use shoal_terminal::render::listing::{Listing, ViewArgs};
 use shoal_terminal::render::output::write_stdout;
 use shoal_terminal::wait::{Goal, WaitArgs};
@@ -55,6 +57,8 @@ pub struct StackRollbackArgs {
     /// Only show the planned changes
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
     #[command(flatten)]
     wait: WaitArgs,
     /// Stack name
@@ -150,29 +154,18 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
         settings: args.settings,
         run_jobs: args.run_jobs,
     };
+    let planned = cluster.rollback_stack(&args.stack, options, true).await?;
+    let secrets = RestoredSecrets::in_stack(&mut cluster, &args.stack, &planned).await?;
     if args.dry_run {
-        let planned = cluster.rollback_stack(&args.stack, options, true).await?;
         warn(&planned.warnings);
-        warn(&plan::secrets::in_plan(&planned));
+        warn(&secrets.into_messages());
         warn(&plan::interruption::in_plan(&planned));
         print_plan(&plan::from_deployment(&planned), args.wait.format);
         return Ok(Exit::Success);
     }
-    let result = replicas::track_changes(&mut cluster, &args.stack, async |cluster, rows| {
-        // A failed read must not prevent a rollback.
-        let before = cluster
-            .service_details(&Vec::from_iter(rows))
-            .await
-            .unwrap_or_default();
-        let mut result = cluster.rollback_stack(&args.stack, options, false).await?;
-        for old in &before {
-            let id = old.row.service.id.text();
-            let is_changed = |change: &StackChange| id == *change.id && change.action != "unchanged";
-            if result.changes.iter().any(is_changed) {
-                result.warnings.extend(restored_secrets(cluster, old).await);
-            }
-        }
-        Ok(result)
+    confirm_secrets(secrets, args.confirm, "--yes").await?;
+    let result = replicas::track_changes(&mut cluster, &args.stack, async |cluster, _| {
+        cluster.rollback_stack(&args.stack, options, false).await
     });
     let result = result.await?;
     warn(&result.warnings);
@@ -183,13 +176,18 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
     outcome::wait_and_report(&mut cluster, &args.stack, &result, goals(&result), args.wait).await
 }
 
-/// Returns the warnings about the secrets that a rollback has restored to the service `before`. The rollback is committed,
-/// so a failed read is not an error.
-pub(crate) async fn restored_secrets(cluster: &mut ClusterClient, before: &ServiceDetail) -> Vec<String> {
-    let Ok(after) = cluster.service(&before.row.service.id.text()).await else {
-        return Vec::new();
-    };
-    plan::secrets::restored(&before.spec(), &after.spec())
+/// Prints the warnings about restored secrets, and prompts if one may be revoked. Without a terminal, the error names `flag`.
+pub(crate) async fn confirm_secrets(
+    secrets: RestoredSecrets,
+    consent: ConfirmArgs,
+    flag: &str,
+) -> anyhow::Result<()> {
+    warn(&secrets.warnings);
+    match secrets.question {
+        Some(question) if !consent.force => confirm::ask(&question, flag).await?,
+        question => warn(question.as_slice()),
+    }
+    Ok(())
 }
 
 /// Selects the condition to wait for, by service id. Updated services get `Goal::Settled`, for which a

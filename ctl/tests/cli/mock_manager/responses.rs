@@ -3,11 +3,12 @@
 use prost::Message as _;
 use serde_json::json;
 use shoal_proto::digest::Digest;
-use shoal_proto::id::{RevisionId, ServiceId, StackId, TaskId};
+use shoal_proto::id::{RevisionId, SecretId, ServiceId, StackId, TaskId, VersionId};
 use shoal_proto::object::Meta;
-use shoal_proto::object::service::{Revision, Service, ServiceSettings, SlotKey, TaskTemplate};
+use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
 use shoal_proto::object::stack::{Stack, StackRevision};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::spec::container::SecretUse;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
@@ -166,4 +167,28 @@ pub(super) fn tasks(state: TaskState) -> Vec<u8> {
         index: 1,
     };
     tasks.encode_to_vec()
+}
+
+/// Returns a template that uses version `version` of the secret `shop_key`.
+pub(super) fn template_with_secret(version: u128) -> TaskTemplate {
+    let mut template = TaskTemplate::default();
+    template.container.secrets.push(SecretUse {
+        secret: Some(SecretId::new(Timestamp::ZERO, 1)),
+        version: Some(VersionId::new(Timestamp::ZERO, version)),
+        ..SecretUse::as_variable("shop_key".to_owned(), "KEY".to_owned())
+    });
+    template
+}
+
+/// Returns the plan of a rollback that takes the service from version 2 of its secret to version 1.
+pub(super) fn secret_rollback() -> Vec<u8> {
+    let spec = |version: u128| ServiceSpec {
+        name: "shop_api".to_owned(),
+        settings: ServiceSettings::default(),
+        template: template_with_secret(version),
+    };
+    let mut plan = wire::StackDeployed::decode(&*deployed_service("rolled back")).expect("the plan is valid");
+    plan.changes[0].before = Some((&spec(2)).into());
+    plan.changes[0].after = Some((&spec(1)).into());
+    plan.encode_to_vec()
 }
