@@ -10,6 +10,7 @@ use shoal_client::api::{ClusterClient, DeployResult, OperatorRow, ServiceDetail,
 use shoal_client::exit::{self, Exit, ExitError};
 use shoal_client::plan::interruption::Replacement;
 use shoal_client::plan::{self, PlannedChange, from_deployment, interruption};
+use shoal_client::restored_secrets::RestoredSecrets;
 use shoal_client::view;
 use shoal_proto::digest::Digest;
 use shoal_proto::object::job::JobState;
@@ -129,6 +130,8 @@ async fn plan_stack(
                 .find(|revision| Some(revision.number) == request.to.or(default_target));
             let failure = target.and_then(|revision| revision.outcome.as_ref()?.failure.as_ref());
             let dry_run = plan.choose_stack_rollback(cluster, to, request.runs_jobs).await?;
+            let secrets = RestoredSecrets::in_stack(cluster, &stack.name, &dry_run).await?;
+            plan.warnings.extend(secrets.into_messages());
             plan.roll_back_stack(dry_run);
             plan.warnings.extend(failure.map(|(service, reason)| {
                 format!("This revision failed when it was deployed, in {service}: {reason}")
@@ -340,6 +343,8 @@ impl ActionPlan {
             template: (*target.template).clone(),
             ..detail.spec()
         };
+        let secrets = RestoredSecrets::in_service(cluster, detail, &after.template).await?;
+        self.warnings.extend(secrets.into_messages());
         let reverts_release = service.old_set_revision() == Some(target.id) && !row.lacks_standby;
         self.depend_on((target.id, reverts_release, service.unpromoted_release().is_some()));
         let (from, to) = (detail.revision.number, target.number);

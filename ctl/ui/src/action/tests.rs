@@ -202,6 +202,18 @@ async fn a_rollback_to_a_failed_revision_says_so() {
 }
 
 #[tokio::test]
+async fn a_rollback_names_a_secret_that_may_be_revoked() {
+    let mock = MockCluster::start(|state| state.has_secret = true).await;
+    for action in ["rollback&stack=shop", "rollback&service=shop_api"] {
+        let dialog = mock.show(action).await.unwrap();
+        assert!(
+            dialog.contains("the secret shop_key, and the earlier value may have been revoked"),
+            "{dialog}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_second_rollback_warns_or_is_not_offered() {
     let mut mock = MockCluster::start(|state| {
         state.update();

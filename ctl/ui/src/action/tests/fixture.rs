@@ -42,6 +42,8 @@ pub(super) struct MockState {
     pub(super) restores: Option<u64>,
     /// The image of each of the service's revisions. One that repeats an image is a restart.
     pub(super) images: Vec<&'static str>,
+    /// Whether each of the service's revisions has its own version of a secret.
+    pub(super) has_secret: bool,
     pub(super) deploy_outcome: Option<DeployOutcome>,
     /// The simulated result of a drain for the service's task.
     pub(super) drain_result: &'static str,
@@ -67,6 +69,7 @@ impl MockState {
             stack_revisions: 2,
             restores: None,
             images: vec!["api:1", "api:2"],
+            has_secret: false,
             deploy_outcome: None,
             drain_result: "moves",
             failure: None,
@@ -133,7 +136,10 @@ impl MockState {
     }
 
     fn revision(&self, number: u64) -> wire::Revision {
-        let mut template = TaskTemplate::default();
+        let mut template = match self.has_secret {
+            true => responses::template_with_secret(number.into()),
+            false => TaskTemplate::default(),
+        };
         let (image, earlier) = self.images[..number as usize].split_last().unwrap();
         template.container.image = (*image).to_owned();
         template.force_update = earlier.iter().filter(|other| *other == image).count() as u64;
@@ -210,6 +216,7 @@ impl MockState {
             "RollbackStack" if !self.rollbacks.is_empty() => {
                 responses::deployed_service(self.rollbacks.remove(0)?)
             }
+            "RollbackStack" if self.has_secret => responses::secret_rollback(),
             "RollbackStack" => responses::deployed_service("rolled back"),
             "SteerJob" => {
                 self.service.live_set += 1;
