@@ -29,15 +29,14 @@ pub(super) async fn record_interruptions(
     result: &mut DeployResult,
     before: &[ServiceRow],
 ) {
-    for change in &result.changes {
-        let may_roll = matches!(change.action.as_str(), "updated" | "rolled back" | "restarted");
-        let Some(old) = running(before, &change.id).filter(|_| may_roll) else {
-            continue;
-        };
-        let Ok(new) = cluster.service(&change.id).await else {
-            return;
-        };
-        result.warnings.extend(interruption::for_started(old, &new));
+    let rolling = result
+        .changes
+        .iter()
+        .filter(|change| matches!(change.action.as_str(), "updated" | "rolled back" | "restarted"));
+    let rows = Vec::from_iter(rolling.filter_map(|change| running(before, &change.id)));
+    let details = cluster.service_details(&rows).await.unwrap_or_default();
+    for (old, new) in rows.into_iter().zip(&details) {
+        result.warnings.extend(interruption::for_started(old, new));
     }
 }
 
