@@ -57,7 +57,7 @@ impl RestoredSecrets {
         let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
         let mut reads = Vec::new();
         for (id, before, after) in changes {
-            if let Some(row) = rows.iter().find(|row| row.service.id.to_string() == *id) {
+            if let Some(row) = rows.iter().find(|row| row.service.id.text() == **id) {
                 // Only one call at a time may reconnect.
                 let client = cluster.single_attempt(Freshness::Linearizable);
                 reads.push(restored_values(client, &row.service, Some(&stack), before, after));

@@ -1,5 +1,5 @@
-//! Tests that the `shoal` binary reports write errors on standard output, so that redirected output is never
-//! lost silently.
+//! Tests that the `shoal` binary loses nothing to a redirection: it reports write errors on standard output, and shows
+//! questions on the terminal.
 #![cfg(target_os = "linux")]
 
 use std::fs::File;
@@ -43,7 +43,6 @@ fn full_disk_is_an_error_but_broken_pipe_is_not() {
     assert_eq!(run_stack_config(writer).status.code(), Some(0));
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn question_reaches_the_terminal_when_errors_are_redirected() {
     let folder = tempfile::tempdir().expect("the directory is created");
@@ -55,7 +54,7 @@ fn question_reaches_the_terminal_when_errors_are_redirected() {
         .env("SHELL", "/bin/sh")
         .env("PROGRAM", env!("CARGO_BIN_EXE_shoal"))
         .env("SHOAL_HOST", format!("unix://{}/sock", folder.path().display()))
-        .stdin(std::fs::File::open(answer).expect("the file exists"))
+        .stdin(File::open(answer).expect("the file exists"))
         .output()
         .expect("`script` starts");
     let screen = String::from_utf8_lossy(&output.stdout);

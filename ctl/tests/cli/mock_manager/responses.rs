@@ -172,6 +172,7 @@ pub(super) fn tasks(state: TaskState) -> Vec<u8> {
 /// Returns a template that uses version `version` of the secret `shop_key`.
 pub(super) fn template_with_secret(version: u128) -> TaskTemplate {
     let mut template = TaskTemplate::default();
+    template.container.image = "api:2".to_owned();
     template.container.secrets.push(SecretUse {
         secret: Some(SecretId::new(Timestamp::ZERO, 1)),
         version: Some(VersionId::new(Timestamp::ZERO, version)),
