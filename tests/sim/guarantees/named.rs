@@ -1,10 +1,7 @@
 //! The cases that every run includes, by name. Add the shrunk case of each fault that the check finds.
 
 /// The names of the cases that are expected to fail.
-pub(super) const KNOWN_FAULTS: &[&str] = &[
-    "delay-after-a-failed-first-task",
-    "crash-loop-outlasts-a-lost-node",
-];
+pub(super) const KNOWN_FAULTS: &[&str] = &["delay-after-a-failed-first-task"];
 
 #[rustfmt::skip]
 pub(super) const CASES: &[(&str, &str)] = &[

@@ -1,5 +1,8 @@
 //! Records how each template has crashed in a slot. Probation and the status read these records, because the task history
 //! may have lost the crashed tasks, and a slot's streak covers only its latest revision.
+//!
+//! The end of a task is stored with the time of its report. After a partition, a reboot or a lost quorum, that is long after
+//! the real end. Only a task that is still running can therefore prove that it has outlasted the crashes.
 
 use shoal_proto::level;
 use shoal_proto::object::service::{CrashRecord, Service, Slot};
@@ -9,7 +12,7 @@ use super::crash_loop::{STABLE_RUN_MS, is_short_crash, outlasting_ms, run_ms};
 use super::probation::is_good;
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::{has_crashed, has_started, is_unfinished, lost_since};
+use crate::state::predicates::{has_crashed, has_started, is_running};
 
 /// The number of templates that a slot remembers.
 const RECORDS_MAX: usize = 8;
@@ -32,7 +35,7 @@ pub(crate) fn last_crash<'s>(state: &'s State, slot: &Slot) -> Option<&'s Task> 
     tasks.rfind(|task: &&Task| task.plan.revision == slot.revision && has_started(task) && has_crashed(task))
 }
 
-/// Records the end of a task that leaves its slot: a crash, or a run that has outlasted the last one.
+/// Records the end of a task that leaves its slot: a crash, or the stop of a task that has outlasted the last one.
 pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
     let (state, plan) = (draft.state, &task.plan);
     let is_replica = state
@@ -45,9 +48,8 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
     let earlier = of(state, task);
     let record = if has_crashed(task) {
         let streak = earlier.map_or((0, None), |earlier| (earlier.short_runs, earlier.short_run_ms));
-        let (short_runs, short_run_ms) = match has_started(task) {
-            true if is_short_crash(task) => (streak.0 + 1, streak.1.max(Some(run_ms(task)))),
-            true => (0, None),
+        let (short_runs, short_run_ms) = match has_started(task) && is_short_crash(task) {
+            true => (streak.0 + 1, streak.1.max(Some(run_ms(task)))),
             false => streak,
         };
         CrashRecord {
@@ -59,17 +61,8 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
             short_run_ms,
         }
     } else {
-        let ended_at = if is_unfinished(task) {
-            draft.now
-        } else {
-            task.status.since
-        };
-        // Nobody knows how long a task on a lost node has run.
-        let running_since = task
-            .status
-            .running_since
-            .filter(|_| lost_since(state, task).is_none());
-        let ran_ms = running_since.map(|since| ended_at.ms_since(since));
+        let running_since = task.status.running_since.filter(|_| is_running(state, task));
+        let ran_ms = running_since.map(|since| draft.now.ms_since(since));
         let is_outdated = |earlier: &&CrashRecord| match earlier.has_started {
             true => recovery_ms(earlier).is_some_and(|ms| ran_ms >= Some(ms)),
             false => has_started(task),
@@ -77,13 +70,22 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
         let Some(earlier) = earlier.filter(is_outdated) else {
             return;
         };
-        CrashRecord {
-            has_started: true,
-            short_runs: 0,
-            short_run_ms: None,
-            ..*earlier
-        }
+        without_streak(earlier)
     };
+    store(draft, task, record);
+}
+
+const fn without_streak(record: &CrashRecord) -> CrashRecord {
+    CrashRecord {
+        has_started: true,
+        short_runs: 0,
+        short_run_ms: None,
+        ..*record
+    }
+}
+
+fn store(draft: &mut Draft<'_>, task: &Task, record: CrashRecord) {
+    let plan = &task.plan;
     let records = &mut draft
         .slot_mut(plan.service, plan.slot, plan.revision)
         .crash_records;
@@ -92,6 +94,8 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
     records.drain(..records.len().saturating_sub(RECORDS_MAX));
 }
 
+/// Ends the short runs of a task's template once the task is stable.
+///
 /// Forgets the earlier crashes of other templates once the good one runs in the slot again. A template that has never
 /// started keeps its record, so that a rollback to it does not wait for a registry.
 pub(super) fn note_running(draft: &mut Draft<'_>, service: &Service, task: &Task) {
@@ -100,10 +104,15 @@ pub(super) fn note_running(draft: &mut Draft<'_>, service: &Service, task: &Task
     let is_over = |record: &CrashRecord| {
         record.has_started && record.at <= task.meta.created_at && Some(record.template) != digest()
     };
-    let slot = state.slot(plan.service, plan.slot);
-    if slot.is_some_and(|slot| slot.crash_records.iter().any(is_over))
-        && is_good(state, service, plan.revision)
+    let Some(slot) = state.slot(plan.service, plan.slot) else {
+        return;
+    };
+    if let Some(record) = of(state, task).filter(|record| record.short_run_ms.is_some())
+        && draft.has_served_for(task, STABLE_RUN_MS)
     {
+        store(draft, task, without_streak(record));
+    }
+    if slot.crash_records.iter().any(is_over) && is_good(state, service, plan.revision) {
         let slot = draft.slot_mut(plan.service, plan.slot, plan.revision);
         slot.crash_records.retain(|record| !is_over(record));
     }

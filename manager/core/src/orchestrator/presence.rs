@@ -49,6 +49,23 @@ impl Draft<'_> {
         task.status.state < TaskState::Starting && self.presence(task) != Presence::MaybeStarted
     }
 
+    /// Returns whether a task's node has confirmed that it served for `period_ms`. Requests a reconcile while it still can.
+    pub(super) fn has_served_for(&mut self, task: &Task, period_ms: u64) -> bool {
+        let since = task.status.running_since.filter(|_| is_serving(self.state, task));
+        let Some(end) = since
+            .map(|since| since + period_ms)
+            .filter(|end| self.is_due(*end))
+        else {
+            return false;
+        };
+        // A node that is silent may have died, or may have yet to report another crash.
+        let is_confirmed = matches!(self.presence(task), Presence::Serving(at) if at >= end);
+        if !is_confirmed {
+            self.await_report();
+        }
+        is_confirmed
+    }
+
     /// Requests another reconcile for a decision that waits for a node's report.
     pub(super) fn await_report(&mut self) {
         self.wake_by(self.now + REPORT_POLL_MS);

@@ -10,10 +10,9 @@ use shoal_proto::object::task::Task;
 
 use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
 use super::crash_record;
-use super::presence::Presence;
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::{has_crashed, is_serving, policy_of};
+use crate::state::predicates::{has_crashed, policy_of};
 
 /// The longest probation, unless the monitor period is longer.
 const PERIOD_MAX_MS: u64 = 600_000;
@@ -24,22 +23,7 @@ pub(super) fn has_passed(draft: &mut Draft<'_>, service: &Service, task: &Task) 
         return true;
     };
     let period_ms = outlasting_ms(ran_ms).min(PERIOD_MAX_MS);
-    let since = task
-        .status
-        .running_since
-        .filter(|_| is_serving(draft.state, task));
-    let Some(end) = since.map(|since| since + period_ms.max(policy_of(service).monitor_ms)) else {
-        return false;
-    };
-    if !draft.is_due(end) {
-        return false;
-    }
-    // A node that is silent may have died, or may have yet to report another crash.
-    let is_confirmed = matches!(draft.presence(task), Presence::Serving(at) if at >= end);
-    if !is_confirmed {
-        draft.await_report();
-    }
-    is_confirmed
+    draft.has_served_for(task, period_ms.max(policy_of(service).monitor_ms))
 }
 
 /// Returns the longest run of the task's template that ended in a crash, since the good template last ran in the slot.

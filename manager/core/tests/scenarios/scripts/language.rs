@@ -145,6 +145,7 @@ impl Scenario {
             "build" | "rmi" | "images" => self.handle_local_images(command, rest),
             "show" => self.show(first),
             "layout" => self.show_layout(),
+            "health" => self.show_health(first),
             "why" => self.show_why(first),
             "fragile" => self.show_fragile(),
             "simulate-loss" => self.simulate_loss(first),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use shoal_core::explain::ExplainContext;
 use shoal_core::simulate::spare::check_spare_capacity;
 use shoal_core::simulate::{SimulatedEvent, SlotResult, simulate};
+use shoal_core::status::StatusEvaluator;
 use shoal_proto::object::service::ServiceSettings;
 use shoal_proto::spec::separation::Separation;
 
@@ -62,6 +63,13 @@ impl Scenario {
         self.world
             .log
             .extend(explanation.facts.iter().cloned().chain(fixes));
+    }
+
+    pub(super) fn show_health(&mut self, name: &str) {
+        let (state, now) = (&self.world.state, self.world.now);
+        let service = state.service(self.service_id(name)).expect("a service");
+        let status = StatusEvaluator::new(state, now).service(service);
+        self.world.log.push(status.health.health.to_string());
     }
 
     /// Logs the services that depend on one node.
