@@ -1,7 +1,7 @@
 //! The cases that every run includes, by name. Add the shrunk case of each fault that the check finds.
 
 /// The names of the cases that are expected to fail.
-pub(super) const KNOWN_FAULTS: &[&str] = &["delay-after-a-failed-first-task"];
+pub(super) const KNOWN_FAULTS: &[&str] = &[];
 
 #[rustfmt::skip]
 pub(super) const CASES: &[(&str, &str)] = &[
@@ -147,7 +147,7 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("crashes-push-out-the-good-ports", "nodes=1 replicas=3 start-first seed=80 unexposed unchecked crash:1 wait:45 deploy:crashes-early wait:12 deploy:crashes-early wait:5 scale:down wait:25 deploy:crashes-early"),
     ("crash-loop-returns-after-convergence", "global plain bind seed=16 no-quorum wait:5 wait:45 deploy:new-port-crashes wait:45 cut:1 wait:45 deploy:new-port"),
     ("probation-ends-without-quorum", "replicas=1 on-failure=continue deploy:new-port-crashes wait:12 no-quorum"),
-    ("probation-ends-on-dead-host", "nodes=1 replicas=1 migration on-failure=continue deploy:crashes-early wait:25 lose:1"),
+    ("probation-ends-on-only-host", "nodes=1 replicas=1 migration on-failure=continue deploy:crashes-early wait:25 lose:1"),
     ("lost-task-outlasts-no-crash", "replicas=1 deploy:turns-unhealthy wait:25 wait:25 no-quorum cut:1"),
     ("superseded-version-lacks-its-migration", "replicas=1 migration scale:down deploy:failed-migration scale:up scale:up deploy:fails-on-one-host"),
     ("rollback-after-zero-replicas-needs-no-migration", "replicas=1 full migration on-failure=rollback deploy:failed-migration scale:down scale:up"),

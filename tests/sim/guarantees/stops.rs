@@ -182,10 +182,11 @@ impl Trial<'_> {
                 && !is_withdrawn(new)
         });
         let first = first.unwrap_or(&successor).clone();
+        // A failed task begins the delay, and its restart reaches the agent a moment later.
         let in_batch = self.replacements.iter().filter(|other| {
             other.slot != first.slot
                 && other.assigned_at >= since
-                && other.assigned_by_leader_at + policy.delay_ms > first.assigned_by_leader_at
+                && other.assigned_by_leader_at + policy.delay_ms > first.assigned_by_leader_at + REPORT_MS
         });
         let is_early = policy.delay_ms > 0 && in_batch.count() >= policy.parallelism as usize;
         let is_early = self.unless(is_early, |trial| {
