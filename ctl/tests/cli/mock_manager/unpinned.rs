@@ -30,7 +30,10 @@ fn two_nodes() -> Vec<u8> {
             plan: NodePlan::default(),
             status: NodeStatus {
                 state: NodeState::Ready,
-                description: Some(NodeDescription::default()),
+                description: Some(NodeDescription {
+                    hostname: format!("h{number}"),
+                    ..NodeDescription::default()
+                }),
                 ..NodeStatus::default()
             },
         };
