@@ -274,10 +274,10 @@ async fn dial_any(
     let dialing = race::dial_first(addresses.clone(), delay, |address| {
         let credentials = credentials.clone();
         async move {
-            if matches!(mode, ConnectMode::Full) {
-                route::check_unattended(&address).await?;
+            match mode {
+                ConnectMode::Full => route::dial_unattended(&address, &credentials).await,
+                ConnectMode::Fast => route::dial(&address, &credentials, Prompts::Never).await,
             }
-            route::dial(&address, &credentials, Prompts::Never).await
         }
     });
     let mut errors = match dialing.await {

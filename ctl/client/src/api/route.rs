@@ -36,12 +36,15 @@ fn parse_manager_address(text: &str) -> anyhow::Result<String> {
     Ok(with_default_port(text.strip_prefix("tcp://").unwrap_or(text)))
 }
 
-/// Fails with [`crate::ssh::PromptNeeded`] if the address should be dialled only with prompts.
-pub(super) async fn check_unattended(address: &str) -> anyhow::Result<()> {
-    match address.parse::<SshTunnel>() {
-        Ok(ssh) if is_ssh(address) && Prompts::detect() == Prompts::Allowed => ssh.check_unattended().await,
-        _ => Ok(()),
+/// Dials without prompts. Fails with [`crate::ssh::PromptNeeded`] if the address should be dialled only with them.
+pub(super) async fn dial_unattended(address: &str, credentials: &LiveCredentials) -> anyhow::Result<Channel> {
+    if !is_ssh(address) {
+        return dial(address, credentials, Prompts::Never).await;
     }
+    let manager = ExpectedPeer::manager(credentials.load().cluster());
+    let ssh: SshTunnel = address.parse()?;
+    ssh.connect_unattended(|tunnel| async move { tunnel.dial(manager, credentials).await })
+        .await
 }
 
 pub(super) async fn dial(

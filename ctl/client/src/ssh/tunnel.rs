@@ -54,14 +54,16 @@ impl SshTunnel {
         &self.manager
     }
 
-    /// Fails if a login is needed, and cannot be tried without prompts.
-    pub(crate) async fn check_unattended(&self) -> anyhow::Result<()> {
+    /// Like [`Self::connect`] without prompts, but fails at once if a login is needed and cannot be tried without them.
+    pub(crate) async fn connect_unattended<T, F>(&self, dial: impl Fn(Tunnel) -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<T, DialError>>,
+    {
         let settings = SshSettings::read(&self.destination).await;
-        Ok(if settings.is_logged_in() {
-            Ok(())
-        } else {
-            settings.check_unattended()
-        }?)
+        if !settings.is_logged_in() {
+            settings.check_unattended()?;
+        }
+        self.connect_with(settings, Prompts::Never, dial).await
     }
 
     /// Runs `dial` with this tunnel. If `ssh` fails, the error has its reason instead of that of the broken stream.
@@ -72,6 +74,18 @@ impl SshTunnel {
         // The turn comes first, because its previous holder may have logged in to the same host.
         let _turn = PromptTurn::take(prompts).await;
         let settings = SshSettings::read(&self.destination).await;
+        self.connect_with(settings, prompts, dial).await
+    }
+
+    async fn connect_with<T, F>(
+        &self,
+        settings: SshSettings,
+        prompts: Prompts,
+        dial: impl Fn(Tunnel) -> F,
+    ) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<T, DialError>>,
+    {
         if settings.is_logged_in() {
             let (tunnel, diagnostics) = self.tunnel(&settings, None);
             match dial(tunnel).await {
