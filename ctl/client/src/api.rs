@@ -124,6 +124,8 @@ pub struct ClusterClient {
     freshness: Freshness,
     /// Whether the last response reported that scheduling is paused.
     paused: bool,
+    /// Whether a response on this connection has shown that the cluster has every feature of this client.
+    has_current_level: bool,
     /// Whether any call has succeeded.
     has_responded: bool,
     /// Suppresses the notice about slow calls.
@@ -182,6 +184,7 @@ impl ClusterClient {
             channel: connection.channel,
             freshness,
             paused: false,
+            has_current_level: false,
             has_responded: false,
             is_quiet: false,
             is_single_attempt: false,
@@ -258,6 +261,8 @@ impl ClusterClient {
         self.control = control_client(connection.channel.clone());
         self.channel = connection.channel;
         self.address = connection.address;
+        // The cluster may have been restored from an older backup.
+        self.has_current_level = false;
     }
 
     /// Calls an RPC with retries. `method` receives the gRPC client and the request, which callers name `c`
@@ -269,7 +274,7 @@ impl ClusterClient {
     {
         // Fetch the cluster's level only if the request sets a field that the previous release lacks.
         if wire::schema::newer_field(&request, level::PREVIOUS).is_some() {
-            check_level(&request, self.level().await?)?;
+            check_level(&request, self.usable_level().await?)?;
         }
         self.call_with_retries(request, wire::schema::is_write, method)
             .await
@@ -293,6 +298,15 @@ impl ClusterClient {
         Ok(u32::try_from(self.brief_status().await?.level).unwrap_or(u32::MAX))
     }
 
+    /// Returns the level that requests may use. A level never falls, so it is fetched only while it may be below this
+    /// client's.
+    async fn usable_level(&mut self) -> anyhow::Result<u32> {
+        if self.has_current_level {
+            return Ok(level::CURRENT);
+        }
+        self.level().await
+    }
+
     /// Fetches the short form of the cluster status with a linearizable read.
     async fn brief_status(&mut self) -> anyhow::Result<wire::ClusterStatus> {
         let request = wire::GetClusterStatusRequest {
@@ -306,6 +320,7 @@ impl ClusterClient {
         let status: wire::ClusterStatus = status.await?;
         let name = |manager: &wire::ManagerStatus| (manager.addr.clone(), manager.hostname.clone());
         self.manager_names = status.managers.iter().map(name).collect();
+        self.has_current_level = status.level >= u64::from(level::CURRENT);
         Ok(status)
     }
 

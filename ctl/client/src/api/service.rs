@@ -238,7 +238,7 @@ impl ClusterClient {
     /// Returns the wire form of a spec, with only the defaults that the cluster's level can store.
     async fn storable(&mut self, spec: &ServiceSpec) -> anyhow::Result<wire::ServiceSpec> {
         let mut spec = spec.clone();
-        spec.settings.limit_to_level(self.level().await?);
+        spec.settings.limit_to_level(self.usable_level().await?);
         Ok((&spec).into())
     }
 

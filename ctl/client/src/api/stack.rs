@@ -51,7 +51,7 @@ impl ClusterClient {
         options: DeployOptions,
     ) -> anyhow::Result<DeployResult> {
         let mut spec = spec.clone();
-        let cluster_level = self.level().await?;
+        let cluster_level = self.usable_level().await?;
         spec.limit_to_level(cluster_level);
         let commit = options.commit.filter(|_| cluster_level >= level::FIFTH);
         let request = wire::DeployStackRequest {
@@ -65,7 +65,7 @@ impl ClusterClient {
             volume_pins: options.volume_pins,
             commit: commit.as_ref().map(wire::GitCommit::from),
         };
-        // `call` would fetch the level again.
+        // `call` would fetch the level of an older cluster again.
         check_level(&request, cluster_level.max(level::PREVIOUS))?;
         let response = self.call_with_retries(request, wire::schema::is_write, async |c, r| {
             c.deploy_stack(r).await
