@@ -80,7 +80,12 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<E
     let now = clock::now();
     let to_timestamp = |time: TimeArg| Timestamp::from_ms(time.to_unix_ns(now.as_ms()) / 1_000_000);
     let mut cluster = session.cluster().await?;
-    let nodes = cluster.nodes(Vec::new()).await?;
+    let (nodes, start_index) = cluster
+        .read_both(
+            async |c| c.nodes(Vec::new()).await,
+            async |c| c.latest_index().await,
+        )
+        .await?;
     let mut printer = EventPrinter {
         since: args.since.map(to_timestamp),
         until: args.until.map(to_timestamp),
@@ -88,7 +93,7 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<E
         format: args.format,
         describer: EventDescriber::new(&nodes),
         last_at: now,
-        start_index: cluster.latest_index().await?,
+        start_index,
     };
     let from = match (args.after, args.since) {
         (Some(index), _) => WatchStart::After(index),

@@ -215,10 +215,20 @@ async fn list(cluster: &mut ClusterClient, args: &ListArgs) -> anyhow::Result<Li
 
 async fn services(session: &Session, mut args: StackServicesArgs) -> anyhow::Result<Exit> {
     args.list.filters.push(format!("stack={}", args.stack));
-    let read = async |cluster: &mut ClusterClient| {
-        // Fail if the stack does not exist, instead of printing an empty list.
-        cluster.stack(&args.stack).await?;
-        read_services(cluster, &args.list.filters).await
-    };
+    let read = async |cluster: &mut ClusterClient| read_stack_services(cluster, &args).await;
     args.list.view.list(session, read).await
+}
+
+/// Fails if the stack does not exist, instead of returning an empty list.
+async fn read_stack_services(
+    cluster: &mut ClusterClient,
+    args: &StackServicesArgs,
+) -> anyhow::Result<Listing> {
+    let (_, listing) = cluster
+        .read_both(
+            async |c| c.stack(&args.stack).await,
+            async |c| read_services(c, &args.list.filters).await,
+        )
+        .await?;
+    Ok(listing)
 }

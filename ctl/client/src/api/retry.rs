@@ -3,6 +3,8 @@
 use std::sync::Once;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::try_join;
 use shoal_proto::wire;
 use shoal_text::values::format_duration;
 use shoal_text::words::split_words;
@@ -26,6 +28,28 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);
 
 impl ClusterClient {
+    /// Runs two independent reads in one round trip. An error of `first` takes precedence.
+    ///
+    /// Only one call at a time may reconnect, because that can prompt for a password. `second` therefore gets one attempt
+    /// beside `first`, and is repeated with retries afterwards if that fails.
+    pub async fn read_both<A, B>(
+        &mut self,
+        first: impl AsyncFnOnce(&mut Self) -> anyhow::Result<A>,
+        second: impl AsyncFn(&mut Self) -> anyhow::Result<B>,
+    ) -> anyhow::Result<(A, B)> {
+        let mut other = self.single_attempt(self.freshness);
+        let attempt = Box::pin(second(&mut other)).map(anyhow::Ok);
+        let (value, attempt) = try_join(Box::pin(first(self)), attempt).await?;
+        let Ok(other_value) = attempt else {
+            return Ok((value, Box::pin(second(self)).await?));
+        };
+        self.has_current_level |= other.has_current_level;
+        if self.manager_names.is_empty() {
+            self.manager_names = other.manager_names;
+        }
+        Ok((value, other_value))
+    }
+
     /// Calls an RPC. While there is no leader or the connection is broken, reconnects and retries. If that fails
     /// and `is_write` holds for the request, the error states whether the change may still be applied.
     pub(super) async fn call_with_retries<Q, A, F>(
