@@ -18,7 +18,7 @@ use super::{ClusterClient, ContentKind, LogOptions, RegistryCredential, SpecName
 use crate::clock::request_id;
 
 /// The number of services that [`ClusterClient::service_details`] requests at once.
-const CONCURRENT_READS_MAX: usize = 32;
+const CONCURRENT_READS_MAX: usize = 128;
 
 /// The target and scope of a rollback.
 #[derive(Debug, Clone, Copy, Default)]

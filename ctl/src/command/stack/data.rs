@@ -54,12 +54,13 @@ struct NewVolume {
 }
 
 impl LocalData {
-    /// Reads the cluster's state, and makes the mounts in `converted` agree with it.
+    /// Reads the cluster's state, and makes the mounts in `converted` agree with it. `running` has the specs that are
+    /// already known of the services in `before`.
     pub(super) async fn settle(
         cluster: &mut ClusterClient,
-        loaded: &LoadedStack,
+        (loaded, options): (&LoadedStack, &PrepareOptions<'_>),
         before: &[ServiceRow],
-        options: &PrepareOptions<'_>,
+        running: &BTreeMap<String, ServiceSpec>,
         converted: &mut ConvertedStack,
     ) -> anyhow::Result<Self> {
         let mut data = Self::default();
@@ -69,8 +70,16 @@ impl LocalData {
         data.stack.clone_from(&loaded.stack);
         data.directory = tree::identity(&loaded.project_dir).filter(|_| loaded.is_named_after_directory);
         data.listed = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
-        let details = cluster.service_details(&Vec::from_iter(before)).await?;
-        for (ServiceRow { service, .. }, detail) in before.iter().zip(details) {
+        for (name, spec) in running {
+            data.running.insert(name.clone(), spec.template.clone());
+        }
+        let others = Vec::from_iter(
+            before
+                .iter()
+                .filter(|row| !running.contains_key(&row.service.name)),
+        );
+        let details = cluster.service_details(&others).await?;
+        for (ServiceRow { service, .. }, detail) in others.into_iter().zip(details) {
             let template = TaskTemplate::clone(&detail.revision.template);
             data.running.insert(service.name.clone(), template);
         }

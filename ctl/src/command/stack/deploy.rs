@@ -174,12 +174,19 @@ pub(super) async fn prepare(
         BTreeMap::new()
     };
     // Check the files against the running stack.
-    let before = stack_services(&mut cluster, &loaded.stack).await?;
+    let before = services_before(&mut cluster, &loaded.stack).await?;
     if options.stack.is_none() && before.is_empty() {
         warn_about_duplicate_stack(&mut cluster, &loaded).await?;
     }
     let running = running_specs(&mut cluster, &loaded, &converted.spec.services, &before).await?;
-    let mut data = LocalData::settle(&mut cluster, &loaded, &before, options, &mut converted).await?;
+    let mut data = LocalData::settle(
+        &mut cluster,
+        (&loaded, options),
+        &before,
+        &running,
+        &mut converted,
+    )
+    .await?;
     converted.check_live_directories(&running).map_err(usage_error)?;
     let live = before.iter().map(|row| &row.service);
     let held = backups::held_by(live.map(|service| (&service.name, &service.settings.backups)));
@@ -319,7 +326,10 @@ async fn apply(
         ..
     } = prepared;
     // The deploy is committed, so its result is printed even if this listing fails.
-    let after = stack_services(&mut cluster, &stack).await;
+    let after = match wait.detach && !changes_services(&deployed) {
+        true => Ok(Vec::new()),
+        false => stack_services(&mut cluster, &stack).await,
+    };
     replicas::record_changes(
         &mut deployed,
         &prepared.before,
@@ -347,6 +357,11 @@ async fn apply(
     )
     .await;
     summary.finish(label, result)
+}
+
+fn changes_services(deployed: &DeployResult) -> bool {
+    let mut changes = deployed.changes.iter();
+    changes.any(|change| change.kind == "service" && change.action != "unchanged")
 }
 
 /// Prints the plan of a dry run and the stack revision it is based on.
@@ -413,6 +428,17 @@ pub(super) async fn stack_services(
     stack: &str,
 ) -> anyhow::Result<Vec<ServiceRow>> {
     cluster.services(vec![format!("stack={stack}")]).await
+}
+
+/// Like [`stack_services`]. In the same round trip, the client learns the cluster's level, which the deploy needs later.
+async fn services_before(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<ServiceRow>> {
+    let (rows, _) = cluster
+        .read_both(
+            async |c| stack_services(c, stack).await,
+            async |c| anyhow::Ok(c.level().await.ok()),
+        )
+        .await?;
+    Ok(rows)
 }
 
 /// Fetches the current spec of each service in `desired` that already exists, and of those that build their images, by
