@@ -179,14 +179,8 @@ pub(super) async fn prepare(
         warn_about_duplicate_stack(&mut cluster, &loaded).await?;
     }
     let running = running_specs(&mut cluster, &loaded, &converted.spec.services, &before).await?;
-    let mut data = LocalData::settle(
-        &mut cluster,
-        (&loaded, options),
-        &before,
-        &running,
-        &mut converted,
-    )
-    .await?;
+    let inputs = (&loaded, options);
+    let mut data = LocalData::settle(&mut cluster, inputs, &before, &running, &mut converted).await?;
     converted.check_live_directories(&running).map_err(usage_error)?;
     let live = before.iter().map(|row| &row.service);
     let held = backups::held_by(live.map(|service| (&service.name, &service.settings.backups)));
@@ -199,15 +193,9 @@ pub(super) async fn prepare(
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;
     }
-    let (accepted, commit) = images::settle(
-        &mut cluster,
-        (&loaded, options),
-        &mut converted,
-        &running,
-        &credentials,
-    )
-    .await?;
-    data.add_image_volumes(&mut cluster, &credentials, (&loaded, options), &mut converted)
+    let (accepted, commit) =
+        images::settle(&mut cluster, inputs, &mut converted, &running, &credentials).await?;
+    data.add_image_volumes(&mut cluster, &credentials, inputs, &mut converted)
         .await?;
     converted.spec.on_failure = options.on_failure.or(converted.spec.on_failure);
     let leftovers = match options.prune || options.select.is_partial() {
