@@ -309,7 +309,13 @@ impl WaitState {
         let read = async {
             cluster.learn_manager_names().await?;
             let snapshots = poll::poll(cluster, &self.goals).await?;
+            // A wait that ends with its first poll has no change of leader to report.
+            let is_done_at_once = self.snapshots.is_empty()
+                && snapshots
+                    .iter()
+                    .all(|progress| progress.state == ProgressState::Converged);
             if self.display.is_text()
+                && !is_done_at_once
                 && let Some(change) = self.leader.check(cluster).await?
             {
                 self.display.print(&change);
