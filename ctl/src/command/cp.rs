@@ -100,7 +100,10 @@ async fn open(
         kind: Some(kind),
         follow_link,
     };
-    session.cluster().await?.task_stream(task, target, false).await
+    let mut cluster = session.cluster().await?;
+    let stream = cluster.task_stream(task, target, false).await?;
+    session.release(cluster);
+    Ok(stream)
 }
 
 async fn download(session: &Session, task: &str, args: &CpArgs) -> anyhow::Result<()> {

@@ -102,11 +102,9 @@ pub(crate) async fn down(session: &Session, args: DownArgs) -> anyhow::Result<Ex
     let ((stack, declared), flags) = (args.files.stack_to_change(args.stack)?, args.flags);
     if let Some(declared) = &declared {
         // Another project may have the same name, and Compose would leave its services alone.
-        let rows = session
-            .cluster()
-            .await?
-            .services(vec![format!("stack={stack}")])
-            .await?;
+        let mut cluster = session.cluster().await?;
+        let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+        session.release(cluster);
         let mut others = Vec::from_iter(rows.iter().map(|row| row.service.name.as_str()));
         others.retain(|name| {
             !declared
