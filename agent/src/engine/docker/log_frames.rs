@@ -2,20 +2,28 @@
 //!
 //! This module reads the response itself, because bollard discards the frame that holds the Engine's read error, and
 //! splits a terminal's output at arbitrary bytes, which separates a line from its timestamp.
+//!
+//! The Engine writes each line separately. A reader that keeps up would wake itself, the manager and the CLI for every
+//! line, so it pauses whenever it has read all that has arrived.
 
 use std::error::Error;
 use std::path::Path;
+use std::task::Poll;
+use std::time::Duration;
 
 use bollard::container::LogOutput;
 use bollard::errors::Error as ClientError;
-use bytes::{Buf as _, BytesMut};
-use futures::{StreamExt as _, TryFutureExt as _, stream};
+use bytes::{Buf as _, Bytes, BytesMut};
+use futures::future::{BoxFuture, Fuse, poll_fn};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
 use http::{Request, Response};
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyDataStream, BodyExt as _};
 use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use shoal_docker_api::engine as http_engine;
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::raw_response::{
     ERROR_STREAM_ID, FRAME_HEADER_BYTES, STDERR_STREAM_ID, decode_frame_header, rejection_message,
@@ -27,6 +35,8 @@ use crate::engine::{EngineError, EngineResult, EngineStream, LogChunk, LogQuery}
 const ERROR_PREFIX: &str = "Error grabbing logs: ";
 /// The length from which a terminal's line is passed on without waiting for its end.
 const TERMINAL_LINE_BYTES_MAX: usize = 64 << 10;
+/// The time for which lines collect in the socket. It is shorter than the Engine takes to fill the socket's buffer.
+const PAUSE: Duration = Duration::from_millis(1);
 
 /// Returns the log's chunks. The stream ends after its first error, which may be the rejection of the request.
 pub(super) fn read(
@@ -52,46 +62,83 @@ pub(super) fn read(
     chunks.try_flatten_stream().boxed()
 }
 
-async fn open(engine: DockerEngine, path: String) -> EngineResult<Incoming> {
+async fn open(engine: DockerEngine, path: String) -> EngineResult<LogBody> {
     let unreachable =
         |reason: String| EngineError::Unreachable(format!("{reason} at {}", engine.socket.display()));
-    let response = match timeout(CALL_TIMEOUT, send(&engine.socket, path)).await {
-        Ok(response) => response.map_err(|error| unreachable(error_chain(&*error)))?,
+    let (mut connection, response) = match timeout(CALL_TIMEOUT, send(&engine.socket, path)).await {
+        Ok(sent) => sent.map_err(|error| unreachable(error_chain(&*error)))?,
         Err(_) => return Err(unreachable(format!("no response within {CALL_TIMEOUT:?}"))),
     };
     let status = response.status();
     if status.is_success() {
-        return Ok(response.into_body());
+        let data = response.into_body().into_data_stream();
+        return Ok(LogBody { connection, data });
     }
-    let message = rejection_message(response).await;
+    let message = connection.drive(rejection_message(response)).await;
     Err(engine.convert_error(ClientError::DockerResponseServerError {
         status_code: status.as_u16(),
         message,
     }))
 }
 
-async fn send(socket: &Path, path: String) -> Result<Response<Incoming>, Box<dyn Error + Send + Sync>> {
+async fn send(
+    socket: &Path,
+    path: String,
+) -> Result<(InlineConnection, Response<Incoming>), Box<dyn Error + Send + Sync>> {
     let request = http_engine::request(Request::get(path), "")?;
-    let mut connection = http_engine::connect(UnixStream::connect(socket).await?).await?;
-    Ok(connection.send_request(request).await?)
+    let (mut sender, connection) = http1::handshake(TokioIo::new(UnixStream::connect(socket).await?)).await?;
+    // The response or its body reports an error of the connection.
+    let mut connection = InlineConnection(connection.map(drop).boxed().fuse());
+    let response = connection.drive(sender.send_request(request)).await?;
+    Ok((connection, response))
+}
+
+/// An HTTP connection that runs in its reader's task. A read is then pending only if the socket is empty.
+struct InlineConnection(Fuse<BoxFuture<'static, ()>>);
+
+impl InlineConnection {
+    async fn drive<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
+        poll_fn(|context| match future.as_mut().poll(context) {
+            Poll::Pending => {
+                let _ = self.0.poll_unpin(context);
+                future.as_mut().poll(context)
+            }
+            ready => ready,
+        })
+        .await
+    }
+}
+
+struct LogBody {
+    connection: InlineConnection,
+    data: BodyDataStream<Incoming>,
+}
+
+impl LogBody {
+    async fn next(&mut self) -> Option<hyper::Result<Bytes>> {
+        if let Some(arrived) = self.connection.drive(self.data.next()).now_or_never() {
+            return arrived;
+        }
+        sleep(PAUSE).await;
+        self.connection.drive(self.data.next()).await
+    }
 }
 
 /// A step of `stream::try_unfold`.
 async fn next_chunk(
-    (mut body, mut decoder): (Incoming, LogDecoder),
-) -> EngineResult<Option<(LogChunk, (Incoming, LogDecoder))>> {
+    (mut body, mut decoder): (LogBody, LogDecoder),
+) -> EngineResult<Option<(LogChunk, (LogBody, LogDecoder))>> {
     loop {
         if let Some(chunk) = decoder.take_chunk()? {
             return Ok(Some((chunk, (body, decoder))));
         }
-        let received = body.frame().await.transpose();
+        let received = body.next().await.transpose();
         let received = received.map_err(|error| {
             EngineError::Unreachable(format!("the log broke off: {}", error_chain(&error)))
         })?;
         match received {
-            Some(frame) => decoder
-                .buffer
-                .extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Some(bytes) => decoder.buffer.extend_from_slice(&bytes),
             None if decoder.buffer.is_empty() => return Ok(None),
             // A terminal's last line may have no terminator.
             None if decoder.has_tty => {
@@ -169,7 +216,35 @@ fn read_error(message: &[u8]) -> EngineError {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::UnixListener;
+
     use super::*;
+
+    #[tokio::test]
+    async fn chunks_that_have_arrived_need_no_wait_and_a_cut_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("docker.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let engine = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 1_024]).await.unwrap() > 0);
+            let head = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n".to_owned();
+            let response = head + &"1\r\na\r\n".repeat(50);
+            stream.write_all(response.as_bytes()).await.unwrap();
+            stream
+        };
+        let (sent, stream) = tokio::join!(send(&socket, "/".to_owned()), engine);
+        let (connection, response) = sent.unwrap();
+        let data = response.into_body().into_data_stream();
+        let mut body = LogBody { connection, data };
+        for _ in 0..50 {
+            assert_eq!(body.next().now_or_never().unwrap().unwrap().unwrap(), "a");
+        }
+        assert!(body.next().now_or_never().is_none());
+        drop(stream);
+        assert!(body.next().await.unwrap().is_err());
+    }
 
     /// Decodes `bytes`, received in pieces of `step` bytes. Returns the text of each chunk or error.
     fn decode(has_tty: bool, bytes: &[u8], step: usize) -> Vec<String> {
