@@ -88,7 +88,8 @@ pub(super) fn metadata() -> anyhow::Result<BTreeMap<String, String>> {
 
 /// Returns the compressed tarball.
 pub(super) fn pack() -> anyhow::Result<Vec<u8>> {
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+    // Level 1 is a special mode, whose larger output takes longer to upload and to unpack.
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::new(2)));
     let mut append = |name: &str, content: &[u8]| {
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);

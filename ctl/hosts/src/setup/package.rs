@@ -1,12 +1,12 @@
 //! The packages that can be uploaded, and the choice of one for a host.
 
-use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use flate2::read::GzDecoder;
 use shoal_client::exit::usage_error;
 use shoal_proto::level::VERSION;
@@ -63,7 +63,7 @@ pub struct Package {
     pub(super) glibc: String,
     /// The file, or `None` for the programs beside this one.
     file: Option<PathBuf>,
-    content: OnceCell<Vec<u8>>,
+    content: Arc<OnceLock<anyhow::Result<Vec<u8>>>>,
 }
 
 impl Package {
@@ -77,7 +77,7 @@ impl Package {
             build: value("BUILT")?,
             glibc: value("GLIBC")?,
             file,
-            content: OnceCell::new(),
+            content: Arc::default(),
         })
     }
 
@@ -99,7 +99,7 @@ impl Package {
             build,
             glibc: String::new(),
             file: Some(file.to_owned()),
-            content: OnceCell::new(),
+            content: Arc::default(),
         })
     }
 
@@ -128,14 +128,8 @@ impl Package {
 
     /// Returns the bytes to upload. The first call reads or packs them.
     pub(super) fn content(&self) -> anyhow::Result<&[u8]> {
-        if let Some(content) = self.content.get() {
-            return Ok(content);
-        }
-        let content = match &self.file {
-            Some(file) => fs::read(file).with_context(|| format!("cannot read {}", file.display()))?,
-            None => bundle::pack().context("cannot pack the programs beside shoal")?,
-        };
-        Ok(self.content.get_or_init(|| content))
+        let content = self.content.get_or_init(|| read_content(self.file.as_deref()));
+        content.as_deref().map_err(|error| anyhow!("{error:#}"))
     }
 
     /// Returns whether this package is installed on a host, and its daemons run it.
@@ -149,6 +143,13 @@ impl Package {
 
     pub fn is_older_than(&self, installed: &Installation) -> bool {
         is_older(&self.version, &installed.version)
+    }
+}
+
+fn read_content(file: Option<&Path>) -> anyhow::Result<Vec<u8>> {
+    match file {
+        Some(file) => fs::read(file).with_context(|| format!("cannot read {}", file.display())),
+        None => bundle::pack().context("cannot pack the programs beside shoal"),
     }
 }
 
@@ -180,6 +181,16 @@ impl Packages {
             )));
         }
         Ok(Self(packages))
+    }
+
+    /// Starts to pack the programs in the background, which takes as long as the checks of the hosts.
+    pub fn start_packing(&self) {
+        for package in self.0.iter().filter(|package| package.file.is_none()) {
+            let content = Arc::clone(&package.content);
+            std::thread::spawn(move || {
+                content.get_or_init(|| read_content(None));
+            });
+        }
     }
 
     /// Returns the package for a host, in the format that is installed there if possible. A tarball cannot replace

@@ -70,6 +70,9 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<E
     let (packages, managers) = (Packages::open(&args.hosts.package)?, args.manager_count()?);
     let address_rule = args.hosts.address_rule()?;
     let context = NewContext::named(args.context_name(session))?;
+    if !args.hosts.dry_run && context.cluster.is_none() {
+        packages.start_packing();
+    }
 
     let (progress, mut problems) = (HostProgress::default(), Problems::default());
     let surveyed = setup::survey(&args.hosts.hosts, &progress, &mut problems).await;

@@ -31,6 +31,9 @@ pub struct NodeAddArgs {
 pub(super) async fn run(session: &Session, args: NodeAddArgs) -> anyhow::Result<Exit> {
     let start = Instant::now();
     let (packages, address_rule) = (Packages::open(&args.hosts.package)?, args.hosts.address_rule()?);
+    if !args.hosts.dry_run {
+        packages.start_packing();
+    }
     let mut cluster = session.cluster().await?;
     cluster.require_admin("adding a node").await?;
     let status = cluster.status().await?;
