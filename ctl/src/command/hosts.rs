@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use shoal_client::api::{ClusterClient, TokenKind};
 use shoal_client::exit::{Exit, ExitError, usage_error};
-use shoal_hosts::setup::{self, AddressRule, HostArgument, Logins, PlannedHost, Problems, for_all};
+use shoal_hosts::setup::{self, AddressRule, HostArgument, Logins, Packages, PlannedHost, Problems, for_all};
 use shoal_proto::object::node::{NodeRole, NodeState};
 use shoal_terminal::confirm;
 use tokio::time::Instant;
@@ -27,7 +27,7 @@ pub(crate) struct HostsArgs {
     pub(crate) hosts: Vec<HostArgument>,
     /// Tarball, .deb or .rpm to install, one for each architecture (repeatable) [default: the programs beside this one]
     #[arg(long, value_name = "FILE")]
-    pub(crate) package: Vec<PathBuf>,
+    package: Vec<PathBuf>,
     /// Interface or subnet of the cluster address, for hosts with several addresses
     #[arg(long, value_name = "IFACE|SUBNET")]
     advertise: Option<AddressRule>,
@@ -40,6 +40,15 @@ pub(crate) struct HostsArgs {
 }
 
 impl HostsArgs {
+    /// Opens the packages, and starts to prepare their upload.
+    pub(crate) fn packages(&self) -> anyhow::Result<Packages> {
+        let packages = Packages::open(&self.package)?;
+        if !self.dry_run {
+            packages.start_packing();
+        }
+        Ok(packages)
+    }
+
     pub(crate) fn address_rule(&self) -> anyhow::Result<Option<&AddressRule>> {
         if matches!(self.advertise, Some(AddressRule::Exactly(_))) && self.hosts.len() > 1 {
             return Err(usage_error(

@@ -12,9 +12,7 @@ use shoal_client::context::ContextStore;
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_client::ssh::{Destination, SshTunnel};
-use shoal_hosts::setup::{
-    self, Host, HostProgress, ManagerChoice, Packages, PlanOptions, PlannedHost, Problems,
-};
+use shoal_hosts::setup::{self, Host, HostProgress, ManagerChoice, PlanOptions, PlannedHost, Problems};
 use shoal_identity::{DEFAULT_PORT, IdentityDir};
 use shoal_proto::object::operator::validate_name;
 use shoal_terminal::render::output::{print_line, write_stdout};
@@ -67,12 +65,9 @@ struct NewContext {
 
 pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<Exit> {
     let start = Instant::now();
-    let (packages, managers) = (Packages::open(&args.hosts.package)?, args.manager_count()?);
+    let (packages, managers) = (args.hosts.packages()?, args.manager_count()?);
     let address_rule = args.hosts.address_rule()?;
     let context = NewContext::named(args.context_name(session))?;
-    if !args.hosts.dry_run && context.cluster.is_none() {
-        packages.start_packing();
-    }
 
     let (progress, mut problems) = (HostProgress::default(), Problems::default());
     let surveyed = setup::survey(&args.hosts.hosts, &progress, &mut problems).await;

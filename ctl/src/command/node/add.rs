@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use clap::Args;
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
-use shoal_hosts::setup::{self, HostProgress, Logins, ManagerChoice, Packages, PlanOptions, Problems};
+use shoal_hosts::setup::{self, HostProgress, Logins, ManagerChoice, PlanOptions, Problems};
 use shoal_terminal::render::output::{print_line, write_stdout};
 use shoal_text::words::count_of;
 use tokio::time::Instant;
@@ -30,10 +30,7 @@ pub struct NodeAddArgs {
 
 pub(super) async fn run(session: &Session, args: NodeAddArgs) -> anyhow::Result<Exit> {
     let start = Instant::now();
-    let (packages, address_rule) = (Packages::open(&args.hosts.package)?, args.hosts.address_rule()?);
-    if !args.hosts.dry_run {
-        packages.start_packing();
-    }
+    let (packages, address_rule) = (args.hosts.packages()?, args.hosts.address_rule()?);
     let mut cluster = session.cluster().await?;
     cluster.require_admin("adding a node").await?;
     let status = cluster.status().await?;
