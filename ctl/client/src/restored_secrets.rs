@@ -53,8 +53,7 @@ impl RestoredSecrets {
         if changes.is_empty() {
             return Ok(Self::default());
         }
-        let stack = cluster.stack(name).await?;
-        let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+        let (stack, rows) = cluster.stack_with_services(name).await?;
         let mut reads = Vec::new();
         for (id, before, after) in changes {
             if let Some(row) = rows.iter().find(|row| row.service.id.text() == **id) {

@@ -78,7 +78,7 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
             );
         };
         let state = revision.outcome.as_ref().map(|outcome| outcome.state);
-        let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+        let rows = cluster.stack_services(&stack.name).await?;
         let (mut deployed, mut later) = (BTreeMap::new(), BTreeMap::new());
         let undone = jobs_left_by(&mut cluster, &stack, revision).await?;
         for service in rows.iter().map(|row| &row.service) {
@@ -146,7 +146,7 @@ fn was_rolled_back_before(service: &Service, deploy: &StackRevision) -> bool {
 /// Fails if a service has reached its goal without running as deployed: it is stopped, or between two crashes.
 async fn check_nothing_is_left(cluster: &mut ClusterClient, name: &str) -> anyhow::Result<Exit> {
     let stack = cluster.stack(name).await?;
-    let rows = cluster.services(vec![format!("stack={name}")]).await?;
+    let rows = cluster.stack_services(name).await?;
     let is_crashing =
         |revision: &&StackRevision| rows.iter().any(|row| revision.has_left_crashing(&row.service));
     let message = if let Some(row) = rows.iter().find(|row| row.service.is_stopped()) {

@@ -103,7 +103,7 @@ pub(crate) async fn down(session: &Session, args: DownArgs) -> anyhow::Result<Ex
     if let Some(declared) = &declared {
         // Another project may have the same name, and Compose would leave its services alone.
         let mut cluster = session.cluster().await?;
-        let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+        let rows = cluster.stack_services(&stack).await?;
         session.release(cluster);
         let mut others = Vec::from_iter(rows.iter().map(|row| row.service.name.as_str()));
         others.retain(|name| {

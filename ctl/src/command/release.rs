@@ -76,7 +76,7 @@ async fn control(
         // The rest of the deploy may have been waiting for this promotion. Also wait for the services that
         // have unmet dependencies or an unpromoted release.
         let stack = cluster.stack(stack).await?.name;
-        let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+        let rows = cluster.stack_services(&stack).await?;
         let services = rows.iter().map(|row| &row.service);
         let waiting = services
             .filter(|service| !service.waits_for.is_empty() || service.unpromoted_release().is_some());

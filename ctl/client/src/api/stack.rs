@@ -9,7 +9,7 @@ use shoal_proto::{level, wire};
 use self::types::{DeployResult, StackRevisionDetail, decode_deploy_result, revision_detail};
 use super::service::RollbackOptions;
 use super::types::{StackRow, decode, decode_required};
-use super::{ClusterClient, RegistryCredential, check_level};
+use super::{ClusterClient, RegistryCredential, ServiceRow, check_level};
 use crate::clock::request_id;
 
 /// Options for a stack deploy.
@@ -188,6 +188,30 @@ impl ClusterClient {
     pub async fn stack(&mut self, name_or_id: &str) -> anyhow::Result<Stack> {
         let request = self.get_request(name_or_id);
         decode(self.call(request, async |c, r| c.get_stack(r).await).await?)
+    }
+
+    /// Lists a stack's services. The list is empty if no stack has this exact name.
+    pub async fn stack_services(&mut self, name: &str) -> anyhow::Result<Vec<ServiceRow>> {
+        self.services(vec![format!("stack={name}")]).await
+    }
+
+    /// Looks up a stack and its services. With the exact name, that takes one round trip.
+    ///
+    /// Fails if the stack does not exist.
+    pub async fn stack_with_services(
+        &mut self,
+        name_or_id: &str,
+    ) -> anyhow::Result<(Stack, Vec<ServiceRow>)> {
+        let (stack, mut services) = self
+            .read_both(
+                async |c| c.stack(name_or_id).await,
+                async |c| c.stack_services(name_or_id).await,
+            )
+            .await?;
+        if stack.name != name_or_id {
+            services = self.stack_services(&stack.name).await?;
+        }
+        Ok((stack, services))
     }
 
     /// Removes a stack with its services, networks, secrets and configs. Volumes are kept.

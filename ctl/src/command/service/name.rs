@@ -43,7 +43,7 @@ impl StackServices {
     }
 
     pub(crate) async fn read(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Self> {
-        let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+        let rows = cluster.stack_services(stack).await?;
         Ok(Self::new(stack, &rows))
     }
 

@@ -365,10 +365,10 @@ pub(crate) async fn rollback(session: &Session, args: ServiceRollbackArgs) -> an
         settings: args.settings,
         run_jobs: false,
     };
-    // The rollback reports other errors itself, so that a denied attempt is audited as a rollback.
     let before = match cluster.service(&args.service).await {
-        Err(error) if exit::from_error(&error) == Exit::NoManager => return Err(error),
-        result => result.ok(),
+        // The rollback is denied too, and the audit log then records the attempt.
+        Err(error) if exit::from_error(&error) == Exit::Denied => None,
+        result => Some(result?),
     };
     if let Some(before) = &before {
         let secrets = restored_secrets(&mut cluster, before, args.to).await?;

@@ -16,8 +16,6 @@ use shoal_proto::object::stack::{GitCommit, is_commit_id};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
-use super::deploy::stack_services;
-
 /// Maximum number of bytes read from `git status`. Its headers fit, and one changed file makes the tree dirty.
 const STATUS_BYTES_MAX: u64 = 16 * 1024;
 
@@ -46,7 +44,7 @@ pub(super) async fn of_stack(
     name: &str,
     running: &BTreeMap<String, ServiceSpec>,
 ) -> anyhow::Result<Option<GitCommit>> {
-    let rows = stack_services(cluster, name).await?;
+    let rows = cluster.stack_services(name).await?;
     if rows.is_empty() {
         return Ok(None);
     }

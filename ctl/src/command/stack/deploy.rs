@@ -236,7 +236,7 @@ async fn warn_about_duplicate_stack(cluster: &mut ClusterClient, loaded: &Loaded
     let (default_name, stack_name) = (&loaded.default_name, &loaded.stack);
     if default_name != stack_name
         && !default_name.is_empty()
-        && !stack_services(cluster, default_name).await?.is_empty()
+        && !cluster.stack_services(default_name).await?.is_empty()
     {
         warn(&[format!(
             "COMPOSE_PROJECT_NAME creates a new stack {stack_name}, although stack {default_name} already \
@@ -316,7 +316,7 @@ async fn apply(
     // The deploy is committed, so its result is printed even if this listing fails.
     let after = match wait.detach && !changes_services(&deployed) {
         true => Ok(Vec::new()),
-        false => stack_services(&mut cluster, &stack).await,
+        false => cluster.stack_services(&stack).await,
     };
     replicas::record_changes(
         &mut deployed,
@@ -410,19 +410,11 @@ pub(crate) fn print_plan(changes: &[PlannedChange], format: Format) {
     }
 }
 
-/// Lists the stack's services. The list is empty before the first deploy.
-pub(super) async fn stack_services(
-    cluster: &mut ClusterClient,
-    stack: &str,
-) -> anyhow::Result<Vec<ServiceRow>> {
-    cluster.services(vec![format!("stack={stack}")]).await
-}
-
-/// Like [`stack_services`]. In the same round trip, the client learns the cluster's level, which the deploy needs later.
+/// Lists the stack's services. In the same round trip, the client learns the cluster's level, which the deploy needs later.
 async fn services_before(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<ServiceRow>> {
     let (rows, _) = cluster
         .read_both(
-            async |c| stack_services(c, stack).await,
+            async |c| c.stack_services(stack).await,
             async |c| anyhow::Ok(c.level().await.ok()),
         )
         .await?;

@@ -5,20 +5,19 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::json;
-use shoal_client::api::{ClusterClient, DeployResult, RollbackOptions, ServiceRow};
+use shoal_client::api::{ClusterClient, DeployResult, RollbackOptions};
 use shoal_client::exit::Exit;
 use shoal_client::restored_secrets::RestoredSecrets;
 use shoal_client::session::Session;
 use shoal_client::view::stack::{action_label, running_revision, status_label};
 use shoal_client::view::{ListItem, time_ago};
 use shoal_client::{inspect, plan};
-use shoal_proto::object::stack::Stack;
 use shoal_terminal::confirm::{self, ConfirmArgs};
 use shoal_terminal::render::listing::{Listing, ViewArgs};
 use shoal_terminal::render::output::write_stdout;
 use shoal_terminal::wait::{Goal, WaitArgs};
 
-use super::deploy::{print_plan, print_result, stack_services};
+use super::deploy::{print_plan, print_result};
 use super::{outcome, replicas};
 use crate::command::{InspectFormatArgs, warn};
 
@@ -72,25 +71,8 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
         .await
 }
 
-async fn stack_with_services(
-    cluster: &mut ClusterClient,
-    name_or_id: &str,
-) -> anyhow::Result<(Stack, Vec<ServiceRow>)> {
-    let (stack, mut services) = cluster
-        .read_both(
-            async |c| c.stack(name_or_id).await,
-            async |c| stack_services(c, name_or_id).await,
-        )
-        .await?;
-    // The filter matches only the exact name.
-    if stack.name != name_or_id {
-        services = stack_services(cluster, &stack.name).await?;
-    }
-    Ok((stack, services))
-}
-
 async fn read_history(cluster: &mut ClusterClient, name: &str) -> anyhow::Result<Listing> {
-    let (stack, services) = stack_with_services(cluster, name).await?;
+    let (stack, services) = cluster.stack_with_services(name).await?;
     // Describe the canary and blue-green releases in progress. They are shown with the newest revision.
     let releases = services
         .iter()

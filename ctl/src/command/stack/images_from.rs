@@ -21,7 +21,6 @@ use shoal_proto::spec::image::{IMAGE_SOURCE_LABEL, to_familiar};
 use shoal_text::escape;
 
 use super::commit;
-use super::deploy::stack_services;
 use super::keep::{copy_image, has_same_content, keeps_image};
 
 /// Gives `services` the images of the stack `source`. Returns the names of those that got one, and that stack's commit.
@@ -36,7 +35,7 @@ pub(super) async fn take_images(
     credentials: Option<&BTreeMap<String, RegistryCredential>>,
 ) -> anyhow::Result<(Vec<String>, Option<GitCommit>)> {
     let source = cluster.stack(source).await?.name;
-    let rows = stack_services(cluster, &source).await?;
+    let rows = cluster.stack_services(&source).await?;
     let namesake = |name: &str| {
         let wanted = format!("{source}{}", name.strip_prefix(loaded.stack.as_str())?);
         rows.iter()

@@ -77,7 +77,7 @@ pub(crate) async fn follow(
 pub(crate) async fn warn_if_partly_undone(cluster: &mut ClusterClient, name: &str) {
     let warning = async {
         let stack = cluster.stack(name).await?;
-        let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+        let rows = cluster.stack_services(&stack.name).await?;
         let is_partly_undone = stack.revisions.len() > 1 && running_revision(&stack, &rows).is_none();
         anyhow::Ok(is_partly_undone.then(|| {
             format!("the stack's other changed services keep their new version: `shoal stack rollback {name}` restores all")
@@ -190,7 +190,7 @@ async fn resolve_outcome(
 
 /// Returns the names of the services that were stopped or scaled to zero after the stack's newest revision.
 async fn emptied_services(cluster: &mut ClusterClient, stack: &Stack) -> anyhow::Result<Vec<String>> {
-    let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+    let rows = cluster.stack_services(&stack.name).await?;
     let (services, newest) = (rows.into_iter().map(|row| row.service), stack.revisions.last());
     let emptied =
         services.filter(|service| newest.is_some_and(|newest| service.is_emptied_since(newest.created_at)));

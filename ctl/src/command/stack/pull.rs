@@ -97,7 +97,7 @@ async fn credentials_for_deployed_stack(
     stack: &str,
 ) -> anyhow::Result<Vec<RegistryCredential>> {
     let name = cluster.stack(stack).await?.name;
-    let rows = cluster.services(vec![format!("stack={name}")]).await?;
+    let rows = cluster.stack_services(&name).await?;
     let by_registry = load_credentials(rows.iter().map(|row| row.image.as_str()));
     Ok(by_registry.into_values().collect())
 }

@@ -6,18 +6,16 @@ use shoal_client::api::{ClusterClient, DeployResult, ServiceRow};
 use shoal_client::plan::interruption;
 use shoal_proto::object::service::ServiceSpec;
 
-use super::deploy::stack_services;
-
 /// Sends `request`, which receives the stack's current services, and records the replica counts that it changed.
 pub(super) async fn track_changes(
     cluster: &mut ClusterClient,
     stack: &str,
     request: impl AsyncFnOnce(&mut ClusterClient, &[ServiceRow]) -> anyhow::Result<DeployResult>,
 ) -> anyhow::Result<DeployResult> {
-    let before = stack_services(cluster, stack).await?;
+    let before = cluster.stack_services(stack).await?;
     let mut result = request(cluster, &before).await?;
     // The request is committed, so its result is printed even if this listing fails.
-    let after = stack_services(cluster, stack).await.unwrap_or_default();
+    let after = cluster.stack_services(stack).await.unwrap_or_default();
     record_changes(&mut result, &before, &after);
     record_interruptions(cluster, &mut result, &before).await;
     Ok(result)

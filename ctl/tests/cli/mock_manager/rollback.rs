@@ -11,6 +11,7 @@ use shoal_proto::object::stack::DeployState::{Converged, Failed, InProgress};
 use shoal_proto::object::stack::{DeployOutcome, DeployState, StackRevision};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
+use tonic::Status;
 
 use super::backup::assert_exit;
 use super::responses::{revision, secret_rollback, service_detail, stack, template_with_secret};
@@ -119,4 +120,14 @@ async fn rollback_of_an_unconverged_deploy_only_warns_about_a_secret() {
             assert!(has_changed, "{command}");
         }
     }
+}
+
+#[tokio::test]
+async fn service_that_cannot_be_read_is_not_rolled_back_unchecked() {
+    let (folder, child) = start(COMMANDS[1], |method| match method {
+        "GetService" => Err(Status::internal("the read has failed")),
+        _ => Ok(Vec::new()),
+    });
+    assert_exit(&wait_for_exit(child).await, 1, "the read has failed");
+    assert!(!folder.path().join("RollbackService").exists());
 }

@@ -112,8 +112,7 @@ async fn plan_stack(
     operator: &OperatorRow,
     request: &ActionRequest,
 ) -> anyhow::Result<ActionPlan> {
-    let stack = cluster.stack(&request.name).await?;
-    let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+    let (stack, rows) = cluster.stack_with_services(&request.name).await?;
     let default_target = stack.default_rollback_target().map(|revision| revision.number);
     let calls = match (request.verb, request.to.or(default_target)) {
         (Verb::RollBack, Some(number)) => offer::revision_calls(&stack, number),

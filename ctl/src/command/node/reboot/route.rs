@@ -4,6 +4,7 @@
 
 use shoal_client::api::is_ssh;
 use shoal_client::ssh::{Destination, SshTunnel};
+use shoal_proto::level::PREVIOUS_VERSION;
 
 /// A host that is about to reboot.
 pub(super) struct RebootingHost {
@@ -35,20 +36,20 @@ pub(super) fn login_cause(is_locked: bool, versions: &[&str]) -> Option<&'static
     if is_locked && versions.len() < 3 {
         return Some("the cluster has no quorum until its manager is unlocked");
     }
-    let has_old_manager = versions.iter().any(|version| version.starts_with("0.4."));
-    has_old_manager.then_some("a manager still runs Shoal 0.4")
+    let has_old_manager = versions.contains(&PREVIOUS_VERSION);
+    has_old_manager.then_some("a manager still runs the previous release")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{RebootingHost, login_cause};
+    use super::{PREVIOUS_VERSION, RebootingHost, login_cause};
 
     #[test]
     fn only_a_locked_quorum_or_an_old_manager_needs_a_login() {
         assert_eq!(login_cause(false, &["0.5.0"]), None);
         assert_eq!(login_cause(true, &["0.5.0"; 3]), None);
         assert!(login_cause(true, &["0.5.0"; 2]).is_some());
-        assert!(login_cause(false, &["0.5.0", "0.4.0"]).is_some());
+        assert!(login_cause(false, &["0.5.0", PREVIOUS_VERSION]).is_some());
     }
 
     #[test]
