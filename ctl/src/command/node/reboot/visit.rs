@@ -171,6 +171,7 @@ impl Visit<'_> {
                 self.end_drain(cluster).await?;
             }
             if bypass.is_none() || key.is_some() {
+                self.host.step("waiting for its SSH server");
                 let warning = key.as_ref().map(|_| "its manager stays locked until this login");
                 new_login = Some(terms.wait(async || self.reconnect(warning).await).await?);
             }
@@ -373,7 +374,7 @@ impl Visit<'_> {
             .host
             .reconnect(warning)
             .await
-            .context("it has not come back")?;
+            .context("it has accepted no SSH login since its reboot")?;
         ensure!(host.facts.boot_id != self.host.facts.boot_id, "{NOT_REBOOTED}");
         Ok(host)
     }
