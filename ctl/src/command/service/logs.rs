@@ -41,7 +41,8 @@ const COLOURS: [AnsiColor; 6] = [
 /// Flags that select and format log lines.
 #[derive(Debug, Args)]
 pub struct LogFlags {
-    /// Follow log output; the lines of different tasks may then be out of time order
+    /// Follow log output; the lines of different tasks may then be out of time order. For a replica, such as web.2,
+    /// follow its newest task until that ends
     #[arg(short, long)]
     follow: bool,
     /// Number of lines to show from the end of each task's log, or all; with --grep and without --follow, the
