@@ -258,6 +258,7 @@ async fn assert_reports_the_rollback(command: &str, change: &'static str, health
 async fn dry_runs_support_json() {
     let responder = |method: &str| match method {
         "DeployStack" | "RollbackStack" => Ok(deployed_network()),
+        "GetStack" => Ok(stack(&[])),
         _ => Ok(Vec::new()),
     };
     let types =

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 pub(super) use self::offer::{
     ActionButtons, for_node, for_service, for_service_revision, for_stack, for_stack_revision,
 };
-pub(super) use self::rollback::{removed_revision, undoing_revision};
+pub(super) use self::rollback::removed_revision;
 use shoal_client::api::{ClusterClient, ConflictRetry, OperatorRow};
 use shoal_client::exit::{self, Exit, ExitError};
 

@@ -1,12 +1,13 @@
 //! Labels for the revisions of a stack.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::id::ServiceId;
+use shoal_proto::id::{RevisionId, ServiceId};
+use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackRevision, is_operators_rollback};
 use shoal_proto::object::update::RolloutDirection;
 
-use crate::api::ServiceRow;
+use crate::api::{ClusterClient, ServiceRow};
 
 pub fn action_label(revision: &StackRevision) -> String {
     match revision.restores {
@@ -15,29 +16,70 @@ pub fn action_label(revision: &StackRevision) -> String {
     }
 }
 
-/// Returns the number of the revision that the services run. That is the newest, unless services were rolled back
-/// from it, as by an abort. Returns `None` if only a part of it was undone.
-pub fn running_revision(stack: &Stack, services: &[ServiceRow]) -> Option<u64> {
-    let (newest, older) = stack.revisions.split_last()?;
-    let undone = services.iter().filter_map(|row| {
-        let (id, rollout) = (row.service.id, row.service.rollout.as_ref()?);
-        let is_undone = rollout.direction == RolloutDirection::Rollback
-            && newest.services.get(&id) == Some(&rollout.from);
-        is_undone.then_some(id)
-    });
-    let undone: BTreeSet<ServiceId> = undone.collect();
-    if undone.is_empty() {
-        return Some(newest.number);
+/// Returns the services that were rolled back from the stack's newest revision, as by an abort.
+pub fn undone_services<'a>(stack: &Stack, services: &'a [ServiceRow]) -> Vec<&'a Service> {
+    let is_undone = |service: &&Service| {
+        let deployed = stack
+            .revisions
+            .last()
+            .and_then(|newest| newest.services.get(&service.id));
+        let rollout = service.rollout.as_ref();
+        rollout.is_some_and(|it| it.direction == RolloutDirection::Rollback && deployed == Some(&it.from))
+    };
+    services
+        .iter()
+        .map(|row| &row.service)
+        .filter(is_undone)
+        .collect()
+}
+
+/// Returns the number of the revision that the services run. That is the newest, unless services were rolled back from
+/// it, and only then does this send requests. Returns `None` if the result of those rollbacks matches no revision.
+pub async fn running_revision(
+    cluster: &mut ClusterClient,
+    stack: &Stack,
+    services: &[ServiceRow],
+) -> anyhow::Result<Option<u64>> {
+    let Some((newest, older)) = stack.revisions.split_last() else {
+        return Ok(None);
+    };
+    // A rollback copies its target, so only the digests show which one that was.
+    let mut restored: BTreeMap<ServiceId, BTreeSet<RevisionId>> = BTreeMap::new();
+    for service in undone_services(stack, services) {
+        let revisions = cluster.revisions(&service.name).await?;
+        let current = revisions.iter().find(|it| it.id == service.revision);
+        let equal = revisions
+            .iter()
+            .filter(|it| current.is_some_and(|current| current.digest == it.digest));
+        restored.insert(service.id, equal.map(|it| it.id).collect());
     }
-    let converged = older.iter().rfind(|revision| {
+    if restored.is_empty() {
+        return Ok(Some(newest.number));
+    }
+    let runs = |revision: &&StackRevision| {
         let outcome = revision.outcome.as_ref();
         outcome.is_none_or(|outcome| outcome.state == DeployState::Converged)
-    })?;
-    // An undone service must differ between the two revisions, and every other service must not.
-    let mut deployed = newest.services.iter();
-    deployed
-        .all(|(id, revision)| undone.contains(id) != (converged.services.get(id) == Some(revision)))
-        .then_some(converged.number)
+            && newest.services.iter().all(|(service, deployed)| {
+                let earlier = revision.services.get(service);
+                earlier.is_some_and(|id| {
+                    restored
+                        .get(service)
+                        .map_or(id == deployed, |ids| ids.contains(id))
+                })
+            })
+    };
+    Ok(older.iter().rfind(runs).map(|revision| revision.number))
+}
+
+/// Returns the number of the rollback that went back past revision `number`, unless a later one has restored it.
+pub fn undoing_revision(stack: &Stack, number: u64) -> Option<u64> {
+    stack
+        .revisions
+        .iter()
+        .rev()
+        .take_while(|later| later.number > number && later.restores != Some(number))
+        .find(|later| later.restores.is_some_and(|restored| restored < number))
+        .map(|rollback| rollback.number)
 }
 
 /// Returns a short status for a revision. It is `superseded` if a newer revision was deployed before this one

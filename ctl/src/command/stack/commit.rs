@@ -49,7 +49,7 @@ pub(super) async fn of_stack(
         return Ok(None);
     }
     let stack = cluster.stack(name).await?;
-    let number = running_revision(&stack, &rows);
+    let number = running_revision(cluster, &stack, &rows).await?;
     let revision = stack
         .revisions
         .iter()

@@ -9,9 +9,10 @@ use shoal_client::api::{ClusterClient, DeployResult, RollbackOptions};
 use shoal_client::exit::Exit;
 use shoal_client::restored_secrets::RestoredSecrets;
 use shoal_client::session::Session;
-use shoal_client::view::stack::{action_label, running_revision, status_label};
+use shoal_client::view::stack::{action_label, running_revision, status_label, undoing_revision};
 use shoal_client::view::{ListItem, time_ago};
 use shoal_client::{inspect, plan};
+use shoal_proto::object::stack::Stack;
 use shoal_terminal::confirm::{self, ConfirmArgs};
 use shoal_terminal::render::listing::{Listing, ViewArgs};
 use shoal_terminal::render::output::write_stdout;
@@ -79,7 +80,7 @@ async fn read_history(cluster: &mut ClusterClient, name: &str) -> anyhow::Result
         .filter_map(|row| Some(format!("{}: {}", row.service.name, row.release_status()?)));
     let releases: Vec<String> = releases.collect();
     let mut items = Vec::new();
-    let running = running_revision(&stack, &services);
+    let running = running_revision(cluster, &stack, &services).await?;
     for revision in stack.revisions.iter().rev() {
         let is_newest = items.is_empty();
         let marker = match running {
@@ -153,7 +154,17 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
         settings: args.settings,
         run_jobs: args.run_jobs,
     };
-    let planned = cluster.rollback_stack(&args.stack, options, true).await?;
+    let (planned, stack) = cluster
+        .read_both(
+            async |c| c.rollback_stack(&args.stack, options, true).await,
+            async |c| c.stack(&args.stack).await,
+        )
+        .await?;
+    warn(
+        repeated_rollback_warning(&stack)
+            .filter(|_| args.to == 0)
+            .as_slice(),
+    );
     let secrets = RestoredSecrets::in_stack(&mut cluster, &args.stack, &planned).await?;
     if args.dry_run {
         warn(&planned.warnings);
@@ -173,6 +184,16 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
         return Ok(Exit::Success);
     }
     outcome::wait_and_report(&mut cluster, &args.stack, &result, goals(&result), args.wait).await
+}
+
+/// Returns a warning if the default target is a revision that an earlier rollback has undone.
+fn repeated_rollback_warning(stack: &Stack) -> Option<String> {
+    let target = stack.default_rollback_target()?.number;
+    let (rollback, name) = (undoing_revision(stack, target)?, &stack.name);
+    Some(format!(
+        "this brings back revision {target}, which the rollback in revision {rollback} has undone: to go further back, \
+         pass --to with a revision from `shoal stack history {name}`"
+    ))
 }
 
 /// Prints the warnings about restored secrets, and prompts if one may be revoked. Without a terminal, the error names `flag`.

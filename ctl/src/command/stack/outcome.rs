@@ -76,9 +76,9 @@ pub(crate) async fn follow(
 /// Warns if some services of the stack's newest revision were rolled back, and others run their new version.
 pub(crate) async fn warn_if_partly_undone(cluster: &mut ClusterClient, name: &str) {
     let warning = async {
-        let stack = cluster.stack(name).await?;
-        let rows = cluster.stack_services(&stack.name).await?;
-        let is_partly_undone = stack.revisions.len() > 1 && running_revision(&stack, &rows).is_none();
+        let (stack, rows) = cluster.stack_with_services(name).await?;
+        let is_partly_undone =
+            stack.revisions.len() > 1 && running_revision(cluster, &stack, &rows).await?.is_none();
         anyhow::Ok(is_partly_undone.then(|| {
             format!("the stack's other changed services keep their new version: `shoal stack rollback {name}` restores all")
         }))

@@ -7,17 +7,18 @@ use std::sync::{Arc, OnceLock};
 use prost::Message as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
+use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::node::{Node, NodeDescription, NodeState};
-use shoal_proto::object::service::{SchedulingMode, Service};
+use shoal_proto::object::service::{Revision, SchedulingMode, Service};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use tonic::Status;
 
-use super::responses::{deployed_service, revision, services, stack, tasks};
+use super::responses::{deployed_service, revision, services, stack, tasks, template_with_secret};
 use super::{lines, run, start, wait_for_exit};
 
 const DEPLOY: &str = "stack deploy --resolve-image never -c compose.yaml shop";
@@ -186,8 +187,60 @@ fn aborted_service() -> Vec<u8> {
         "direction": "Rollback", "state": "Completed", "from": id(2), "to": id(3), "started_at": 0, "failed_slots": 0,
     });
     services_with(|service| {
+        service.revision = id(3);
         service.rollout = Some(serde_json::from_value(rollout).expect("the rollout is valid"))
     })
+}
+
+/// Returns the revisions 0 to 3 of that service. The last is a copy of revision `restored`.
+fn revisions_after_rollback_to(restored: u8) -> Vec<u8> {
+    let revisions = [0, 1, 2, restored]
+        .into_iter()
+        .zip(0..)
+        .map(|(version, number): (u8, u64)| {
+            wire::Revision::from(&Revision {
+                id: RevisionId::new(Timestamp::ZERO, number.into()),
+                meta: Meta::default(),
+                service: ServiceId::new(Timestamp::ZERO, 1),
+                number,
+                digest: Digest::of(&[version]),
+                template: template_with_secret(1).into(),
+            })
+        });
+    let revisions = revisions.collect();
+    wire::ListRevisionsResponse { revisions }.encode_to_vec()
+}
+
+#[tokio::test]
+async fn history_marks_the_revision_that_a_service_rollback_has_restored() {
+    for (restored, running) in [(1, [false, true, false]), (0, [false, false, true])] {
+        let output = run("stack history --format json shop", move |method| match method {
+            "GetStack" => Ok(stack(&[revision(1, 0), revision(2, 1), revision(3, 2)])),
+            "ListRevisions" => Ok(revisions_after_rollback_to(restored)),
+            _ => Ok(aborted_service()),
+        });
+        let rows = lines(&output.await);
+        assert_eq!(
+            Vec::from_iter(rows.iter().map(|row| row["Running"].clone())),
+            running
+        );
+    }
+}
+
+#[tokio::test]
+async fn second_rollback_names_the_revision_that_it_brings_back() {
+    let output = run("stack rollback --dry-run shop", |method| match method {
+        "GetStack" => {
+            let mut rollback = revision(3, 3);
+            rollback.restores = Some(1);
+            Ok(stack(&[revision(1, 1), revision(2, 2), rollback]))
+        }
+        _ => Ok(deployed_service("rolled back")),
+    });
+    assert_prints(
+        &output.await,
+        "brings back revision 2, which the rollback in revision 3",
+    );
 }
 
 #[tokio::test]
@@ -202,6 +255,7 @@ async fn aborted_release_is_not_current_in_the_history() {
         let stored = stack(&[revision(1, 1), aborted]);
         let responder = move |method: &str| match method {
             "GetStack" => Ok(stored.clone()),
+            "ListRevisions" => Ok(revisions_after_rollback_to(1)),
             _ => Ok(aborted_service()),
         };
         run(&format!("stack history --format {format} shop"), responder).await

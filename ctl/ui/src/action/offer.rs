@@ -3,6 +3,7 @@
 use askama::Template;
 use shoal_client::api::{NodeRow, OperatorRow, ServiceRow, StackRow};
 use shoal_client::restart::{check_has_tasks, check_not_paused};
+use shoal_client::view::stack::undoing_revision;
 use shoal_proto::object::node::{Availability, Node};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::ReleasePhase;
@@ -13,7 +14,6 @@ use shoal_proto::spec::schedule::Overlap;
 
 use super::call::ActionCall;
 use super::request::ActionTarget;
-use super::rollback::undoing_revision;
 use crate::model::Snapshot;
 
 /// One form for each action on an object. Renders nothing if there is none.

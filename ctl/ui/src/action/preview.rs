@@ -12,6 +12,7 @@ use shoal_client::plan::interruption::Replacement;
 use shoal_client::plan::{self, PlannedChange, from_deployment, interruption};
 use shoal_client::restored_secrets::RestoredSecrets;
 use shoal_client::view;
+use shoal_client::view::stack::undoing_revision;
 use shoal_proto::digest::Digest;
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::service::{Service, ServiceSpec};
@@ -135,7 +136,7 @@ async fn plan_stack(
             plan.warnings.extend(failure.map(|(service, reason)| {
                 format!("This revision failed when it was deployed, in {service}: {reason}")
             }));
-            if let Some(number) = rollback::undoing_revision(&stack, to) {
+            if let Some(number) = undoing_revision(&stack, to) {
                 plan.warnings.push(format!(
                     "Revision {to} was undone by the rollback in revision {number}. This brings it back."
                 ));

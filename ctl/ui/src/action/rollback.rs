@@ -1,24 +1,12 @@
-//! Finds out from the history of a stack or a service what a rollback would bring back.
+//! Finds out from the history of a service what a rollback would bring back.
 
 use anyhow::Context as _;
 use shoal_client::api::ServiceDetail;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
-use shoal_proto::object::stack::Stack;
 use shoal_proto::object::update::RolloutDirection;
 
 use super::call::ActionCall;
-
-/// Returns the number of the rollback that went back past revision `number`, unless a later one has restored it.
-pub(crate) fn undoing_revision(stack: &Stack, number: u64) -> Option<u64> {
-    stack
-        .revisions
-        .iter()
-        .rev()
-        .take_while(|later| later.number > number && later.restores != Some(number))
-        .find(|later| later.restores.is_some_and(|restored| restored < number))
-        .map(|rollback| rollback.number)
-}
 
 /// Returns the revision that the service's last rollout removed, if that was a rollback.
 pub(crate) fn removed_revision(service: &Service) -> Option<RevisionId> {

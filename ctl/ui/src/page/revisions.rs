@@ -5,7 +5,9 @@ use askama::Template;
 use askama::filters::HtmlSafe;
 use shoal_client::api::{ServiceRow, StackRevisionDetail, StackRow};
 use shoal_client::plan::{self, PlannedChange};
-use shoal_client::view::stack::{action_label, running_revision, status_label};
+use shoal_client::view::stack::{
+    action_label, running_revision, status_label, undoing_revision, undone_services,
+};
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::stack::{DeployState, Stack, StackRevision};
 use shoal_text::words::text_or_empty;
@@ -95,20 +97,33 @@ fn hidden_changes(old: &StackRevisionDetail, new: &StackRevisionDetail) -> Vec<P
     plan::between_revisions(&old, &new)
 }
 
-/// Returns the revision that the services run, and a cell with its number and the rollback that led to it. If only some
-/// services were rolled back, that is the newest revision.
-pub(super) fn current_revision<'a>(
-    stack: &'a Stack,
-    services: &[ServiceRow],
-) -> Option<(&'a StackRevision, Cell)> {
+/// Returns the number of the stack's newest revision, unless a service was rolled back from it.
+pub(super) fn intact_revision(stack: &Stack, services: &[ServiceRow]) -> Option<u64> {
+    let newest = stack.revisions.last().map(|newest| newest.number);
+    newest.filter(|_| undone_services(stack, services).is_empty())
+}
+
+/// Returns the number of the revision that the services run, or `None` if there is none or the read fails.
+pub(super) async fn read_running(live: &LiveCluster, stack: &Stack, services: &[ServiceRow]) -> Option<u64> {
+    if let Some(number) = intact_revision(stack, services) {
+        return Some(number);
+    }
+    let (key, stack, services) = (format!("running {}", stack.id), stack.clone(), services.to_vec());
+    let running = live.cached(&key, async move |client| {
+        running_revision(client, &stack, &services).await
+    });
+    *running.await.ok()?
+}
+
+/// Returns revision number `running`, or else the newest, and a cell with its number and the rollback that led to it.
+pub(super) fn current_revision(stack: &Stack, running: Option<u64>) -> Option<(&StackRevision, Cell)> {
     let newest = stack.revisions.last()?;
-    let running = running_revision(stack, services);
     let running = stack
         .revisions
         .iter()
         .find(|revision| Some(revision.number) == running);
     let note = match running {
-        None => "partly rolled back".to_owned(),
+        None => "services were rolled back".to_owned(),
         Some(older) if older.number != newest.number => format!("revision {} was rolled back", newest.number),
         Some(_) if newest.restores.is_some() => action_label(newest),
         Some(_) => String::new(),
@@ -117,9 +132,9 @@ pub(super) fn current_revision<'a>(
     Some((current, Cell::text(current.number).with_note(&note)))
 }
 
-pub(super) fn revision_table(snapshot: &Snapshot, row: &StackRow, services: &[ServiceRow]) -> TableSection {
+pub(super) fn revision_table(snapshot: &Snapshot, row: &StackRow, running: Option<u64>) -> TableSection {
     let stack = &row.stack;
-    let (running, path) = (running_revision(stack, services), path_of("stack", &stack.name));
+    let path = path_of("stack", &stack.name);
     let rows = stack.revisions.iter().enumerate().rev().map(|(index, revision)| {
         let number = revision.number;
         let marker = match running {
@@ -127,7 +142,7 @@ pub(super) fn revision_table(snapshot: &Snapshot, row: &StackRow, services: &[Se
             None if index + 1 == stack.revisions.len() => " (partly current)",
             _ => "",
         };
-        let undone = action::undoing_revision(stack, number).map(|by| format!("undone by revision {by}"));
+        let undone = undoing_revision(stack, number).map(|by| format!("undone by revision {by}"));
         let changes = stack.revisions[..index].last().map(|previous| {
             let from = previous.number;
             Cell::link(

@@ -8,7 +8,7 @@ use shoal_client::view::service::{list_item, replicas_label};
 use shoal_text::words::natural_cmp;
 
 use super::cell::Cell;
-use super::revisions::current_revision;
+use super::revisions::{current_revision, intact_revision};
 use super::rollout::rollout_status;
 use super::table::TableSection;
 use crate::model::Snapshot;
@@ -45,7 +45,7 @@ pub(super) fn render(snapshot: &Snapshot, search: &str) -> askama::Result<String
 fn stack_table(mut stacks: Vec<&StackRow>, services: &[ServiceRow]) -> TableSection {
     stacks.sort_by_key(|row| Reverse(row.health.state));
     let rows = stacks.iter().map(|row| {
-        let (current, number) = current_revision(&row.stack, services).unzip();
+        let (current, number) = current_revision(&row.stack, intact_revision(&row.stack, services)).unzip();
         let number = match row.drifted_services.is_empty() {
             true => number.unwrap_or_default(),
             false => number.unwrap_or_default().with_note("changed by hand"),

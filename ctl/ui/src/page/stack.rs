@@ -8,7 +8,7 @@ use shoal_client::view::service::next_run;
 
 use super::cell::Cell;
 use super::header::PageHeader;
-use super::revisions::{DiffSection, current_revision, revision_table};
+use super::revisions::{DiffSection, current_revision, read_running, revision_table};
 use super::runs::run_state;
 use super::services::service_table;
 use super::table::TableSection;
@@ -34,28 +34,29 @@ pub(super) async fn render(live: &LiveCluster, name: &str, query: &PageQuery) ->
         .iter()
         .filter(|service| service.service.stack == Some(row.stack.id));
     let services: Vec<ServiceRow> = services.cloned().collect();
-    let (routes, schedules, diff) = futures::join!(
+    let (routes, schedules, diff, running) = futures::join!(
         read_routes(live, vec![format!("stack={name}")], &services),
         read_schedules(live, &snapshot, &services),
         DiffSection::read(live, &row.stack, query),
+        read_running(live, &row.stack, &services),
     );
     let no_routes = "No routes. Add `x-shoal.routes` to a service to serve it over HTTPS.";
     let page = StackPage {
-        header: header(&snapshot, row),
+        header: header(&snapshot, row, running),
         tables: [
             service_table(services.iter().collect()).if_empty("The stack has no services."),
             routes.unwrap_or_else(|| TableSection::new("routes", "Routes").if_empty(no_routes)),
             schedules,
-            revision_table(&snapshot, row, &services),
+            revision_table(&snapshot, row, running),
         ],
         diff,
     };
     page.render()
 }
 
-fn header(snapshot: &Snapshot, row: &StackRow) -> PageHeader {
+fn header(snapshot: &Snapshot, row: &StackRow, running: Option<u64>) -> PageHeader {
     let mut facts = Vec::new();
-    if let Some((current, number)) = current_revision(&row.stack, &snapshot.services) {
+    if let Some((current, number)) = current_revision(&row.stack, running) {
         facts.push(("Revision", number));
         facts.push(("Deployed", Cell::time(current.created_at)));
         facts.push(("By", Cell::text(&current.deployed_by)));

@@ -32,7 +32,7 @@ use shoal_proto::time::Timestamp;
 use super::cell::path_of;
 use super::overview::OverviewPage;
 use super::problem::ProblemCard;
-use super::revisions::{current_revision, revision_table};
+use super::revisions::{current_revision, intact_revision, revision_table};
 use super::rollout::RolloutSection;
 use super::runs::run_table;
 use super::service_history::history_table;
@@ -373,11 +373,13 @@ fn a_stack_shows_the_revision_that_runs_and_the_undone_ones() {
     let rollout = service.service.rollout.as_mut().unwrap();
     (rollout.direction, rollout.from) = (RolloutDirection::Rollback, RevisionId::new(EPOCH, 2));
     let row = stack_row(&[None, None]);
-    let (current, cell) = current_revision(&row.stack, &[service]).unwrap();
+    assert_eq!(intact_revision(&row.stack, &[]), Some(2));
+    assert_eq!(intact_revision(&row.stack, &[service]), None);
+    let (current, cell) = current_revision(&row.stack, Some(1)).unwrap();
     assert_eq!(current.number, 1);
     assert_in_order(&cell.to_string(), &["1", "revision 2 was rolled back"]);
 
-    let html = revision_table(&cluster(1, 0), &stack_row(&[None, None, Some(1)]), &[]).to_string();
+    let html = revision_table(&cluster(1, 0), &stack_row(&[None, None, Some(1)]), Some(3)).to_string();
     assert_in_order(
         &html,
         &[
@@ -433,7 +435,7 @@ fn a_canary_shows_its_traffic_shares_and_steps() {
 fn a_stack_revision_shows_its_commit() {
     let (snapshot, mut row) = (cluster(1, 0), stack_row(&[None]));
     assert!(
-        !revision_table(&snapshot, &row, &[])
+        !revision_table(&snapshot, &row, Some(1))
             .to_string()
             .contains("Commit")
     );
@@ -441,7 +443,7 @@ fn a_stack_revision_shows_its_commit() {
         id: "0123456789".repeat(4),
         is_dirty: true,
     });
-    let html = revision_table(&snapshot, &row, &[]).to_string();
+    let html = revision_table(&snapshot, &row, Some(1)).to_string();
     assert_in_order(&html, &["Commit", "<code>012345678901-dirty</code>"]);
 }
 
